@@ -259,8 +259,7 @@ class StatusTracker:
 
     def _update_devices(self, event: Event) -> None:
         match event:
-            case RoundRecorded():
-                record = event.record
+            case RoundRecorded(record):
                 # A device with a failure, such as a script that has skipped, is not late.
                 self._set_late(record.participation.missing.difference(record.failures))
             case DeadlineMissed():

@@ -6,7 +6,6 @@ the path of the results. An incident adds a line only if it changes the meaning 
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 from comlad.errors import ConfigError, counted
 from comlad.paths import shell_command
@@ -30,14 +29,6 @@ from comlad_server.storage.run_file import read_startup_report
 _MAX_TEXT_LENGTH = 1000
 
 
-class _Entry(NamedTuple):
-    label: str
-    text: str
-
-    def __str__(self) -> str:
-        return f"  {self.label:9} {self.text}"
-
-
 def closing_lines(summary: Summary, directory: Path) -> list[str]:
     """Format the end of a run.
 
@@ -52,21 +43,21 @@ def closing_lines(summary: Summary, directory: Path) -> list[str]:
     text = verdict.kind if verdict.exit_status else str(verdict)
     lines = [f"verdict: {printable(text, _MAX_TEXT_LENGTH)}"]
 
-    main_metric = _main_metric(summary)
-    lines.append(str(main_metric))
-    lines += map(str, _custom_site_metrics(summary, shown=main_metric.label))
+    metric, score = _main_metric(summary)
+    lines.append(_line(metric, score))
+    lines += _custom_site_metrics(summary, shown=metric)
     lines += outcome_lines(summary, read_outcome(summary, directory))
-    lines += map(str, _incidents(summary))
+    lines += _incidents(summary)
 
     if folders := list(summary.device_directories.values()):
         others = f" and {len(folders) - 1} more, listed in summary.json" if folders[1:] else ""
-        lines.append(str(_Entry("files", printable(folders[0], _MAX_TEXT_LENGTH) + others)))
+        lines.append(_line("files", printable(folders[0], _MAX_TEXT_LENGTH) + others))
 
     path = str(directory)
     if (directory / "dashboard.html").exists():
-        lines.append(str(_Entry("dashboard", str(directory / "dashboard.html"))))
-    results = _Entry("results", f"{path} (details: {shell_command('comlad', 'report', path)})")
-    return [*lines, str(results)]
+        lines.append(_line("dashboard", str(directory / "dashboard.html")))
+    results = _line("results", f"{path} (details: {shell_command('comlad', 'report', path)})")
+    return [*lines, results]
 
 
 class NewSummary:
@@ -109,19 +100,22 @@ def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:
         return []
 
     attackers = describe_attackers(outcome.influence, summary.notices, summary.metrics)
-    entries = [_Entry("attackers", attackers), *_traffic(outcome.saving)]
-    return [str(entry) for entry in entries]
+    return [_line("attackers", attackers), *_traffic(outcome.saving)]
 
 
-def _traffic(saving: Saving | None) -> Iterator[_Entry]:
+def _line(label: str, text: str) -> str:
+    return f"  {label:9} {text}"
+
+
+def _traffic(saving: Saving | None) -> Iterator[str]:
     if saving is None:
-        yield _Entry("bytes", "not measured per round and device")
+        yield _line("bytes", "not measured per round and device")
         return
 
     up = readable_bytes(saving.up)
     down = readable_bytes(saving.down)
     setup = "with setup" if saving.includes_setup else "without setup"
-    yield _Entry("bytes", f"{up} up, {down} down per round and device (payload {setup})")
+    yield _line("bytes", f"{up} up, {down} down per round and device (payload {setup})")
 
     if round(saving.factor, 1) > 1:
         text = f"{saving.factor:.1f}× in payload, compared with uncompressed float32"
@@ -129,15 +123,15 @@ def _traffic(saving: Saving | None) -> Iterator[_Entry]:
         text = f"none: {1 / saving.factor:.1f}× as much payload as uncompressed float32"
     if saving.has_shared_downloads:
         text += "; the devices of a process share a download"
-    yield _Entry("saving", text)
+    yield _line("saving", text)
 
 
-def _main_metric(summary: Summary) -> _Entry:
-    """The accuracy, or otherwise the most important metric, with the length of the run."""
+def _main_metric(summary: Summary) -> tuple[str, str]:
+    """The label and the text of the accuracy, or otherwise of the most important metric."""
     length = _describe_length(summary)
     metrics = _final_metrics(summary)
     if not metrics:
-        return _Entry("metrics", f"none measured {length}")
+        return "metrics", f"none measured {length}"
 
     table = summary.experiment["evaluation"]
     evaluation = Evaluation(minimize=table.get("minimize"), maximize=table.get("maximize"))
@@ -152,10 +146,10 @@ def _main_metric(summary: Summary) -> _Entry:
             text += f" ({coverage})"
     if evaluated is not None and evaluated != summary.rounds:
         text += f" after {counted(evaluated, 'round')}; the run ended"
-    return _Entry(printable(name), f"{text} {length}")
+    return printable(name), f"{text} {length}"
 
 
-def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
+def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[str]:
     """The metrics whose importance comlad cannot judge, such as a script's privacy budget."""
     if summary.sites is None:
         return
@@ -168,7 +162,7 @@ def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
         text = ", ".join(describe_covered(custom, summary.sites.coverage))
         if summary.sites.rounds != summary.rounds:
             text += f" after {counted(summary.sites.rounds, 'round')}"
-        yield _Entry("sites", text)
+        yield _line("sites", text)
 
 
 def _final_metrics(summary: Summary) -> Metrics:
@@ -192,15 +186,15 @@ def _describe_length(summary: Summary) -> str:
     return f"after {counted(summary.rounds, 'round')} in {duration}{suffix}"
 
 
-def _incidents(summary: Summary) -> Iterator[_Entry]:
+def _incidents(summary: Summary) -> Iterator[str]:
     best = summary.best
     if best is not None and best.rounds != summary.rounds:
         text = f"{best.metric} {best.value:.6g} after {counted(best.rounds, 'round')}"
-        yield _Entry("best", f"{text}; saved in best/")
+        yield _line("best", f"{text}; saved in best/")
     if summary.audit is not None:
-        yield _Entry("audits", describe_audit_result(summary.audit))
+        yield _line("audits", describe_audit_result(summary.audit))
     if faults := list(_faults(summary)):
-        yield _Entry("faults", "; ".join(faults))
+        yield _line("faults", "; ".join(faults))
 
 
 def _faults(summary: Summary) -> Iterator[str]:

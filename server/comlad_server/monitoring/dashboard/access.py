@@ -94,13 +94,11 @@ class TlsKeys:
 
     def _reload_if_changed(self) -> None:
         """Reload the files if they have changed. Only the first load raises for invalid files."""
-        key_times = file_times(self._directory, "ca.pem", "cert.pem", "key.pem")
-        (crl_time,) = file_times(self._directory, "crl.pem")
-        times = (*key_times, crl_time)
+        times = file_times(self._directory, "ca.pem", "cert.pem", "key.pem", "crl.pem")
         if times == self._loaded_file_times:
             return
 
-        has_revocation_list = crl_time is not None
+        has_revocation_list = times[-1] is not None
         is_first_load = self._loaded_file_times is None
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
