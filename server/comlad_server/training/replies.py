@@ -231,7 +231,7 @@ class Updates:
     """Holds a round's accepted updates until they are aggregated.
 
     `Replies` fills `collector`, `buffers` and `checksums`. If there are enough updates,
-    `aggregate_and_step` then calls `take` and `buffers_of`.
+    `aggregate_and_step` then calls `take`, and reads `buffers`.
 
     Args:
         method: The other stages of the round.
@@ -268,10 +268,6 @@ class Updates:
             checksum = self.checksums.get(device, state_checksum)
             accepted[device] = LastAccepted(next_round=self._plan.round + 1, checksum=checksum)
         return vectors, replace(state, estimator_states=states, last_accepted=accepted)
-
-    def buffers_of(self, devices: Sequence[int]) -> list[Vector]:
-        """The buffers that came with the update of each of these devices, shape (B,)."""
-        return [self.buffers[device] for device in devices]
 
     def _reconstruct(
         self,

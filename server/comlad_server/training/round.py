@@ -241,7 +241,7 @@ def _new_buffers(current: Vector, replies: Replies, tally: Tally) -> Vector:
     """Aggregate the buffers that came with the round's updates."""
     if not len(current):
         return current
-    rows = replies.updates.buffers_of(tally.devices)
+    rows = [replies.updates.buffers[device] for device in tally.devices]
     return next_buffers(current, rows, tally.weights, robust=replies.method.robust_buffers)
 
 

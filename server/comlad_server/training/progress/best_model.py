@@ -37,15 +37,6 @@ class Best(NamedTuple):
     expected: frozenset[int] = frozenset()  # the devices that were expected to report
 
 
-class _SavedBest(NamedTuple):
-    """The fields of `Best` that a snapshot saves as a JSON list."""
-
-    rounds: int
-    value: float
-    by_device: list[tuple[int, float]]
-    expected: list[int]
-
-
 class Selection(NamedTuple):
     """The state of model selection. Every change returns a new object.
 
@@ -192,16 +183,10 @@ class Selection(NamedTuple):
         best = self.best
         if best is None:
             return HookState({}, {})
-        saved_best = _SavedBest(
-            rounds=best.rounds,
-            value=best.value,
-            by_device=list(best.by_device.items()),
-            expected=sorted(best.expected),
-        )
         values = {
             "goal": self._criterion,
             "stale": self.evaluations_since_best,
-            "best": saved_best,
+            "best": [best.rounds, best.value, list(best.by_device.items()), sorted(best.expected)],
             "scorers": sorted(self.scorers),
             "ignored": self.ignored,
             "last_absent": sorted(self.last_absent),
@@ -212,14 +197,14 @@ class Selection(NamedTuple):
         """Return the saved selection, unless the run now selects by a different criterion."""
         if saved is None or saved.values.get("goal") != self._criterion:
             return self
-        saved_best = _SavedBest(*saved.values["best"])
+        rounds, value, by_device, expected = saved.values["best"]
         best = Best(
-            rounds=saved_best.rounds,
-            value=saved_best.value,
+            rounds=rounds,
+            value=value,
             model=saved.arrays["model"],
             buffers=saved.arrays["buffers"],
-            by_device=dict(saved_best.by_device),
-            expected=frozenset(saved_best.expected),
+            by_device=dict(by_device),
+            expected=frozenset(expected),
         )
         return self._replace(
             best=best,
@@ -263,7 +248,7 @@ class ModelSelector:
         opened = closed.opened
         evaluation = closed.device_evaluation
         if evaluation is not None:
-            self.selection = self._with_reports(opened.plan, evaluation, opened.cohort.excluded)
+            self.selection = self.with_reports(opened.plan, evaluation, opened.cohort.excluded)
             self.reported_names = frozenset(evaluation.combined()) or self.reported_names
 
         is_due = self.selection.settings.is_due(opened.plan.round, self._rounds)
@@ -280,12 +265,6 @@ class ModelSelector:
         selection = self.selection.after_rollback(record.participation.rollback)
         self.selection = selection.after_server_evaluation(evaluated, record.metrics)
 
-    def with_final_reports(
-        self, final: ServerState, evaluation: DeviceEvaluation, excluded: DeviceIds
-    ) -> Selection:
-        """Return the selection that also considers the devices' evaluation of the final model."""
-        return self._with_reports(final, evaluation, excluded, is_final=True)
-
     def problems(self) -> SelectionProblemsFound | None:
         """The event about the unusable evaluations so far; None if there are none."""
         selection = self.selection
@@ -299,7 +278,7 @@ class ModelSelector:
             last_absent=selection.last_absent,
         )
 
-    def _with_reports(
+    def with_reports(
         self,
         state: ServerState | RoundPlan,
         evaluation: DeviceEvaluation,
@@ -307,6 +286,7 @@ class ModelSelector:
         *,
         is_final: bool = False,
     ) -> Selection:
+        """Return the selection that also considers the devices' evaluation of a model."""
         devices = self._coordinator.devices
         return self.selection.after_device_evaluation(
             state,

@@ -82,9 +82,8 @@ class TrainingEvidence(Struct, frozen=True):
         accepted = opened.cohort.accepted
         if not evidence.has_honest_update(f):
             evidence = evidence.after_updates(accepted, opened.replies.nonzero)
-        if evidence.first_change is None:
-            has_changed = closed.outcome.update_norm > 0
-            evidence = evidence.after_step(kept_rounds, changed_parameters=has_changed)
+        if evidence.first_change is None and closed.outcome.update_norm > 0:
+            evidence = replace(evidence, first_change=kept_rounds)
         if reports:
             evidence = evidence.after_reports(reports, trained=accepted)
         return evidence
@@ -94,11 +93,6 @@ class TrainingEvidence(Struct, frozen=True):
         active = {*self.active, *nonzero}
         idle = {*self.idle, *accepted} - active
         return replace(self, active=tuple(sorted(active)), idle=tuple(sorted(idle)))
-
-    def after_step(self, rounds: int, *, changed_parameters: bool) -> Self:
-        """Add the step that has produced a model with this many rounds."""
-        first_change = self.first_change or (rounds if changed_parameters else None)
-        return replace(self, first_change=first_change)
 
     def after_rollback(self, rounds: int) -> Self:
         """Forget the facts about discarded models. The restored model has this many rounds."""

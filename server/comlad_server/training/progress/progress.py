@@ -325,7 +325,7 @@ class Progress:
         )
         self._totals.add_reports(final.round, reports, evaluation.combined())
         self.last = self.last._replace(
-            selection=self.selector.with_final_reports(final, evaluation, self.excluded),
+            selection=self.selector.with_reports(final, evaluation, self.excluded, is_final=True),
             evidence=self.last.evidence.after_reports(
                 self._credible(reports), trained=reports.keys()
             ),

@@ -355,8 +355,7 @@ def test_an_attacker_cannot_fill_the_memory_with_names() -> None:
 def test_training_needs_an_honest_update_and_a_step(
     nonzero: list[int], moves: bool, f: int, expected: str
 ) -> None:
-    evidence = TrainingEvidence().after_updates(range(4), nonzero)
-    evidence = evidence.after_step(1, changed_parameters=moves)
+    evidence = TrainingEvidence(first_change=1 if moves else None).after_updates(range(4), nonzero)
     assert kind(evidence=evidence, f=f) == expected
 
 
