@@ -7,7 +7,6 @@ N is the number of devices, n is the number of vectors in a round, and Q is the 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple, assert_never, cast
 
@@ -192,20 +191,21 @@ class RoundAggregator:
         # The columns of a mask form an array if the model is small. Both forms must agree.
         rounds_like_array = self.uses_shared_mask and not self.reads_signs
         aggregation = self.aggregation
-        aggregate = partial(
-            aggregation.aggregate_lazy_rows, rows, context, out, rounds_like_array=rounds_like_array
+        # A vote needs no meter, because it is measured in a small sample of the columns.
+        meter = RowMeter(rows) if needs_distances and not aggregation.is_plain_vote else None
+        values, states = aggregation.aggregate_lazy_rows(
+            rows,
+            context,
+            out,
+            rounds_like_array=rounds_like_array,
+            observe=None if meter is None else meter.add,
         )
-        if not needs_distances:
-            values, states = aggregate()
-            return Aggregate(values, is_scratch=True, state=states_to_arrays(states))
 
-        if aggregation.is_plain_vote:  # it is measured in a small sample of the columns
-            values, states = aggregate()
-            measures = measure_matrix(aggregation, rows, values, context)
-        else:
-            meter = RowMeter(rows)
-            values, states = aggregate(observe=meter.add)
+        measures = Measures()
+        if meter is not None:
             measures = measure_rows(aggregation, rows, values, context, meter)
+        elif needs_distances:
+            measures = measure_matrix(aggregation, rows, values, context)
         return Aggregate(values, is_scratch=True, measures=measures, state=states_to_arrays(states))
 
     def _aggregate_sparse(

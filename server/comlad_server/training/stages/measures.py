@@ -151,24 +151,15 @@ def _measure_all(
 ) -> Measures:
     """Add the influences to the norms and distances. `aggregate_at` returns some columns of g."""
     row_norms = np.minimum(row_norms, _MAX_NORM)
-    shares = _measure_influences(aggregation, vectors, aggregate_at, row_norms, context)
-    return Measures(distances=distances, norms=row_norms.tolist(), influences=shares)
+    measures = Measures(distances=distances, norms=row_norms.tolist())
 
-
-def _measure_influences(
-    aggregation: Aggregation,
-    vectors: Matrix,
-    aggregate_at: Callable[[NDArray[np.intp]], Vector],
-    row_norms: Vector,
-    context: Context,
-) -> Sequence[float]:
     reports = aggregation.reported_coefficients(len(vectors), context)
     columns, block, _ = _sample_columns(vectors, partial(default_rng, context.influence_seed))
     if reports is None or not len(columns):
-        return ()
+        return measures
+
     if aggregation.is_plain_vote:
         block = signs(block).astype(np.float64)
-
     shares = influences(
         reports,
         block,
@@ -176,7 +167,7 @@ def _measure_influences(
         previous=None if context.previous is None else context.previous[columns],
         row_norms=row_norms,
     )
-    return () if shares is None else shares.tolist()
+    return measures if shares is None else measures._replace(influences=shares.tolist())
 
 
 def _sample_columns(vectors: Matrix, create_rng: Callable[[], Generator]) -> _Sample:
