@@ -115,7 +115,8 @@ class Checkpoints:
             "data_crc32": None if every == 0 else _training_data_crc32(prepared),
             "input_crc32": {} if every == 0 else _input_crc32(prepared),
         }
-        self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
+        self._is_disabled = every == 0
+        self._schedule = CheckpointSchedule(every or None, start, time.monotonic())
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
         self._reported_interval_s = 0
 
@@ -124,7 +125,7 @@ class Checkpoints:
 
         With `at_the_end`, a checkpoint is due if this process has not saved that round yet.
         """
-        if self._schedule is None:
+        if self._is_disabled:
             return False
         if at_the_end:
             return rounds > self._last_saved_round
@@ -153,8 +154,6 @@ class Checkpoints:
 
     def stretched_interval_s(self) -> int:
         """The seconds between checkpoints if slow ones were postponed; otherwise 0."""
-        if self._schedule is None:
-            return 0
         return math.ceil(self._schedule.stretched_interval_s or 0)
 
     def rounds(self) -> set[int]:
@@ -176,9 +175,8 @@ class Checkpoints:
             sync_rounds()
             return self._write(checkpoint)
         finally:
-            if self._schedule is not None:
-                rounds = checkpoint.snapshot.round
-                self._schedule.attempted(rounds, began_at=began_at, now=time.monotonic())
+            rounds = checkpoint.snapshot.round
+            self._schedule.attempted(rounds, began_at=began_at, now=time.monotonic())
 
     def _write(self, checkpoint: Checkpoint) -> Path:
         snapshot = checkpoint.snapshot
