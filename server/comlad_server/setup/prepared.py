@@ -57,10 +57,8 @@ class PreparedRun(LoadedRun):
         """The stages of a round."""
         batch_size = self.experiment.sampling.batch_size
         # Drop a batch size that covers every subset, unless only the devices know their sizes.
-        if batch_size is not None and self.data.train:
-            sizes = self.sizes
-            if sizes and batch_size >= max(sizes):
-                batch_size = None
+        if batch_size is not None and self.sizes and batch_size >= max(self.sizes):
+            batch_size = None
 
         method = _build_method(self.experiment, self.objective, batch_size)
         if self.experiment.audit is not None:
