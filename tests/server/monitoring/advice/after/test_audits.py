@@ -1,11 +1,13 @@
 """Warnings about the results of audits."""
 
+from unittest.mock import Mock
+
 import pytest
 from support.samples import small
 
 from comlad.rounds.device_settings import Devices
 from comlad_server.audit.auditor import Auditor
-from comlad_server.monitoring.advice.after.audits import _excess_ban_warnings
+from comlad_server.monitoring.advice.after.audits import audit_warnings
 from comlad_server.records.findings import Finding
 from comlad_server.training.hooks import HookFindings
 from comlad_server.training.session import Session
@@ -21,4 +23,5 @@ def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bo
 
     findings = auditor.add_findings(HookFindings())
 
-    assert bool(_excess_ban_warnings(findings.caught, Devices(count=8, tolerate=2))) == warns
+    result = Mock(hook_findings=findings, review=Mock(devices=Devices(count=8, tolerate=2)))
+    assert bool(list(audit_warnings(result))) == warns
