@@ -6,6 +6,8 @@ The package does not import this module, so that the relay need not load the ser
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 
+from msgspec import structs
+
 from comlad.config.arguments import format_ids
 from comlad.errors import Notice
 from comlad_deploy.emulation.measurements import Measurements
@@ -73,14 +75,14 @@ def summarize(
         is_distorted=is_late or overruns > 0,
     )
     if not network.is_distorted:
-        return summary.with_network(network, warnings=[])
+        return structs.replace(summary, network=network)
     warning = Notice(
         "emulator-overloaded",
         f"the link emulator could not keep up (late for {late_s:.2g} s; lost packets: "
         f"{overruns:,}), so the measured times may be too long; use an idle machine, lower rates "
         "or fewer devices",
     )
-    return summary.with_network(network, warnings=[warning])
+    return structs.replace(summary.with_warnings([warning]), network=network)
 
 
 def _link_entries(

@@ -228,12 +228,9 @@ class DeviceRecords(Struct):
     def __iter__(self) -> Iterator[DeviceRecord]:
         return iter(self.records)
 
-    def __len__(self) -> int:
-        return len(self.records)
-
     def grow_to(self, count: int) -> None:
         """Add empty records until there are `count` of them."""
-        self.records.extend(DeviceRecord(device) for device in range(len(self), count))
+        self.records.extend(DeviceRecord(device) for device in range(len(self.records), count))
 
     def add(self, record: RoundRecord, accepted: Collection[int]) -> None:
         """Add the next round, in which the replies of the `accepted` devices were accepted.

@@ -330,10 +330,6 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
         advised = replace(self, verdict=verdict, site_table=rows, weights=weights)
         return advised.with_warnings(advice.notices)
 
-    def with_network(self, network: EmulatedNetwork, warnings: Sequence[Notice]) -> Self:
-        """Return a copy with the measurements and the warnings of the link emulator."""
-        return replace(self.with_warnings(warnings), network=network)
-
     def with_device_directories(self, directories: Mapping[int, str]) -> Self:
         """Return a copy that names the folders in which the scripts save their files."""
         return replace(self, device_directories=dict(sorted(directories.items())))

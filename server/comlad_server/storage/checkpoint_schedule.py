@@ -26,11 +26,11 @@ class CheckpointSchedule:
 
     Attributes:
         stretched_interval_s: The longest interval between checkpoints that the 5% limit has
-            required; None if that limit has never stretched an interval beyond a minute.
+            required; 0 if that limit has never stretched an interval beyond a minute.
     """
 
     def __init__(self, every: int | None, start: int, now: float) -> None:
-        self.stretched_interval_s: float | None = None
+        self.stretched_interval_s = 0.0
         self._every = every
         self._finished_rounds = start
         self._finished_at = now  # when the latest round finished
@@ -56,8 +56,7 @@ class CheckpointSchedule:
         if now >= self._began_at + self._affordable_interval_s:
             return is_due_by_time or is_due_by_rounds
         if is_due_by_time and self._affordable_interval_s > _INTERVAL_S:
-            longest_s = self.stretched_interval_s or 0.0
-            self.stretched_interval_s = max(longest_s, self._affordable_interval_s)
+            self.stretched_interval_s = max(self.stretched_interval_s, self._affordable_interval_s)
         return False
 
     def attempted(self, rounds: int, *, began_at: float, now: float) -> None:

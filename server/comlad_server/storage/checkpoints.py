@@ -154,7 +154,7 @@ class Checkpoints:
 
     def stretched_interval_s(self) -> int:
         """The seconds between checkpoints if slow ones were postponed; otherwise 0."""
-        return math.ceil(self._schedule.stretched_interval_s or 0)
+        return math.ceil(self._schedule.stretched_interval_s)
 
     def rounds(self) -> set[int]:
         """The rounds of the checkpoints that are kept on the disk."""

@@ -30,7 +30,7 @@ def test_a_crash_costs_at_most_a_minute_or_one_round(round_s: int) -> None:
     for now in range(HOUR_S):
         saved_rounds = saved.get(now, saved_rounds)
         assert now - saved_rounds * round_s <= max(60, round_s)
-    assert schedule.stretched_interval_s is None
+    assert schedule.stretched_interval_s == 0
 
 
 def test_saves_the_finished_rounds_of_a_waiting_run_once() -> None:
@@ -61,7 +61,7 @@ def test_reports_no_interval_if_rounds_are_longer() -> None:
     schedule = CheckpointSchedule(every=None, start=0, now=0)
 
     assert list(saves(schedule, round_s=900, write_s=10).values()) == [1, 2, 3]
-    assert schedule.stretched_interval_s is None
+    assert schedule.stretched_interval_s == 0
 
 
 def test_never_postpones_the_checkpoints_that_the_user_asked_for() -> None:

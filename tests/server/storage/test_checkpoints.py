@@ -150,13 +150,13 @@ class TestCheckpoints:
         checkpoints = Checkpoints(tmp_path, PREPARED, None)
         reported = []
 
-        for interval_s in (None, 0.5, 99.5, 100, 200, 200.5):
+        for interval_s in (0, 0.5, 99.5, 100, 200, 200.5):
             schedule.return_value.stretched_interval_s = interval_s
             if codes(checkpoints.take_warnings()) == ["slow-checkpoints"]:
                 reported.append(checkpoints.stretched_interval_s())
 
         assert reported == [1, 100, 201]
-        schedule.return_value.stretched_interval_s = None
+        schedule.return_value.stretched_interval_s = 0
         assert checkpoints.stretched_interval_s() == 0
 
     def test_lists_the_drafts_and_the_newer_files_newest_first(self, tmp_path: Path) -> None:
