@@ -75,6 +75,7 @@ class LinkCounter:
         if sys.platform != "linux":
             message = "--count-link requires Linux; remove it, and compare message bytes"
             raise ConfigError(message, key="--count-link", code="unavailable")
+        self._is_available = True
         try:
             self._initial_counters = _read_counters()
         except OSError as error:
@@ -83,13 +84,14 @@ class LinkCounter:
                 f"ignoring --count-link, because the counters are unreadable: {error}",
             )
             log_notice(logger, notice)
+            self._is_available = False
             self._initial_counters = {}
         self._interfaces: dict[str, _Interface] = {}  # by name
         self._connections: WeakKeyDictionary[TcpCounter, _Connection] = WeakKeyDictionary()
 
     def add(self, tcp: TcpCounter) -> None:
         """Find a connection's interface. A local peer or an unknown address has none."""
-        if not self._initial_counters or tcp in self._connections:
+        if not self._is_available or tcp in self._connections:
             return
         name = _find_interface(*tcp.addresses)
         if not name:
