@@ -49,7 +49,9 @@ class Run:
     def find(self, device: int, kind: Any = "earlier", later: int = 0) -> None:
         """Add a finding, by default as if the audit of the last round had made it."""
         round = self.simulation.session.state.round - 1 + later
-        finding = Finding(device, round, kind, reason="", out=kind not in ("acquitted", "cleared"))
+        finding = Finding(
+            device, round, kind, reason="", is_ban=kind not in ("acquitted", "cleared")
+        )
         auditor_of(self.simulation).sanctions.apply_findings([finding])
 
     def restart(self, *assignments: str) -> None:
