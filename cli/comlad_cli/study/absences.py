@@ -46,7 +46,7 @@ def _absent_devices(settings: Devices, seed: int, record: RoundRecord) -> set[in
         absent |= participation.missing
 
     # With `per_round`, a disconnected device is never drawn, so it is not among the missing ones.
-    accepted = participation.accepted(settings.count)
+    accepted = participation.accepted_view(settings.count)
     for device, failure in record.failures.items():
         if failure.reason.is_absence and device not in accepted:
             absent.add(device)

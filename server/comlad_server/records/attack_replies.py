@@ -38,7 +38,7 @@ class AttackReplies(Struct, kw_only=True):
         if not attacking:
             return
         participation = record.participation
-        accepted = set(participation.accepted(device_count))
+        accepted = participation.accepted(device_count)
         expected = accepted.union(participation.missing, participation.rejected)
         expected -= participation.excluded
 

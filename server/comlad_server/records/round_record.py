@@ -120,8 +120,12 @@ class Participation(Struct, frozen=True, gc=False):
     absent_at_draw: int = 0
     declined: frozenset[int] = frozenset()
 
-    def accepted(self, device_count: int) -> Collection[int]:
-        """The ids of the devices whose reply was accepted. If all were, it builds no set."""
+    def accepted(self, device_count: int) -> set[int]:
+        """The ids of the devices whose reply was accepted."""
+        return set(self.accepted_view(device_count))
+
+    def accepted_view(self, device_count: int) -> Collection[int]:
+        """Like `accepted`, but builds no set if every device has replied."""
         asked = self.asked(device_count)
         if not self.missing and not self.rejected:
             return asked

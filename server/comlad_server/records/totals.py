@@ -109,7 +109,7 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         if record.sites:
             self._add_site_metrics(record.round, participation.reports, record.sites)
 
-        accepted = participation.accepted(self.devices)
+        accepted = participation.accepted_view(self.devices)
         self.by_device.add(record, accepted)
         self.updates += len(accepted)
         if participation.rejected:
@@ -188,7 +188,7 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         participation = record.participation
         counts: dict[str, float] = {
             "update_norm": math.nan if record.update_norm is None else record.update_norm,
-            "accepted": len(participation.accepted(self.devices)),
+            "accepted": len(participation.accepted_view(self.devices)),
             "missing": len(participation.missing),
             "rejected": len(participation.rejected),
             "stray": len(record.stray),

@@ -189,7 +189,7 @@ def test_the_model_stops_changing_when_all_honest_devices_freeze(
         delays.holds = lambda device, _: device != 4
 
         def frozen() -> list[RoundRecord]:
-            return [each for each in server.rounds() if set(each.participation.accepted(9)) == {4}]
+            return [each for each in server.rounds() if each.participation.accepted(9) == {4}]
 
         wait_until(lambda: len(frozen()) > 3, "rounds with only the attacker")
         server.stop()

@@ -90,7 +90,7 @@ def test_removes_exactly_the_rounds_from_the_first_lie_on(seed: int, method: str
             assert np.array_equal(simulation.session.state.model, kept[position].model)
             del kept[position:]
         else:
-            accepted = set(participation.accepted(prepared.method.device_count))
+            accepted = participation.accepted(prepared.method.device_count)
             kept.append(KeptRound(before.round, before.model, accepted, audited))
 
         suspects = sorted(device for device in audited if (device, before.round) in lies)

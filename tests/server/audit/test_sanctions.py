@@ -67,7 +67,7 @@ class Server(ScriptedAudits):
 def finding(
     kind: Literal["wrong", "earlier", "key", "cleared", "acquitted"], device: int, round: int
 ) -> Finding:
-    return Finding(device, round, kind, reason="", out=kind not in ("cleared", "acquitted"))
+    return Finding(device, round, kind, reason="", is_ban=kind not in ("cleared", "acquitted"))
 
 
 def test_confirms_the_oldest_ban_first_with_three_repetitions() -> None:
