@@ -89,9 +89,6 @@ def measure_rows(
 ) -> Measures:
     """Like `measure_matrix`, given a meter that has observed the aggregation."""
     row_norms, distances = meter.norms_and_distances()
-    if context.reports is None:
-        return Measures(distances.tolist())
-
     return _measure_all(
         aggregation, rows, aggregate.take, row_norms, context, distances=distances.tolist()
     )
@@ -131,9 +128,6 @@ def _measure_votes(
     majority = aggregate[columns]
     squared_differences = np.square(votes - signs(majority))
     distances = np.sqrt(squared_differences.sum(axis=1) / fraction).tolist()
-    if context.reports is None:
-        return Measures(distances)
-
     row_norms = np.sqrt(np.count_nonzero(votes, axis=1) / fraction)
     return _measure_all(
         aggregation, vectors, aggregate.take, row_norms, context, distances=distances
@@ -149,7 +143,10 @@ def _measure_all(
     *,
     distances: Sequence[float],
 ) -> Measures:
-    """Add the influences to the norms and distances. `aggregate_at` returns some columns of g."""
+    """Add norms and influences if they are requested. `aggregate_at` returns some columns of g."""
+    if context.reports is None:
+        return Measures(distances)
+
     row_norms = np.minimum(row_norms, _MAX_NORM)
     measures = Measures(distances=distances, norms=row_norms.tolist())
 
