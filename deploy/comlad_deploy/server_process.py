@@ -16,7 +16,7 @@ from comlad.experiment.experiment import Experiment
 from comlad.system.programs import send_signal
 from comlad.system.run_directory import RunDirectory
 from comlad_deploy import subprocesses
-from comlad_deploy.fork_server import ForkedProcess, ForkServer
+from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.local import server_command
 from comlad_deploy.waits import WaitLog
 from comlad_server.records.events.base import Observer, parse_event
@@ -157,16 +157,8 @@ class ServerProcess:
 
     async def stop(self) -> None:
         """Stop the server, which then writes its results. If cancelled, kill it."""
-        if self._process is None:
-            return
-        try:
+        if self._process is not None:
             await subprocesses.stop([self._process])
-        except asyncio.CancelledError:
-            await subprocesses.stop([self._process], at_once=True)
-            raise
-        finally:
-            if isinstance(self._process, ForkedProcess):
-                self._process.close()
 
     async def _check_exit(self) -> None:
         reason = await self._exit

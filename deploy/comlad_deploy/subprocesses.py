@@ -126,22 +126,27 @@ async def wait_for_failure(
     return f"{name} failed: {reason}"
 
 
-async def stop(processes: list[Process], *, at_once: bool = False) -> None:
-    """Send SIGTERM to each process's group, and kill the group after `GRACE_S`, or `at_once`."""
+async def stop(processes: Collection[Process], *, at_once: bool = False) -> None:
+    """Send SIGTERM to each process's group, and kill the group after `GRACE_S`.
+
+    With `at_once`, or if this coroutine is cancelled, the groups are killed without that delay.
+    """
     running = [process for process in processes if process.returncode is None]
-    if not running:
-        return
-
     exits = {asyncio.create_task(process.wait()): process for process in running}
-    if not at_once:
-        for process in running:
-            send_signal(process.pid, signal.SIGTERM, to_group=True)
-        await asyncio.wait(exits, timeout=GRACE_S)
+    try:
+        if running and not at_once:
+            for process in running:
+                send_signal(process.pid, signal.SIGTERM, to_group=True)
+            await asyncio.wait(exits, timeout=GRACE_S)
+    finally:
+        for task, process in exits.items():
+            if not task.done() or task.cancelled():  # a closing loop cancels all tasks
+                kill_group(process.pid)
+        await asyncio.gather(*(process.wait() for process in running), return_exceptions=True)
 
-    for task, process in exits.items():
-        if not task.done():
-            kill_group(process.pid)
-    await asyncio.wait(exits)
+        for process in processes:
+            if isinstance(process, ForkedProcess):
+                process.close()
 
 
 async def kill_orphans(process: Process, marker: str | None = None) -> None:
