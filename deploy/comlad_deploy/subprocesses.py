@@ -8,6 +8,8 @@ import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Collection, Mapping
+from subprocess import CompletedProcess
+from typing import Any
 
 from comlad.system.programs import (
     OWN_GROUP,
@@ -83,6 +85,22 @@ async def start(
         env=environment,
         **OWN_GROUP,  # Ctrl-C reaches only this process, which stops the others
     )
+
+
+async def run_captured(
+    *command: str, stderr: int = PIPE, **options: Any
+) -> CompletedProcess[bytes]:
+    """Run a command to its end, and capture its output. If cancelled, kill its process group."""
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=DEVNULL, stdout=PIPE, stderr=stderr, **OWN_GROUP, **options
+    )
+    try:
+        output, errors = await process.communicate()
+    finally:
+        if process.returncode is None:
+            kill_group(process.pid)  # `wait` would also wait for its children
+        status = await process.wait()
+    return CompletedProcess(command, status, output, errors)
 
 
 async def wait_for_failure(

@@ -1,6 +1,5 @@
 """Check before a run that a host has the necessary packages, programs and route."""
 
-import asyncio
 import os
 import re
 import shutil
@@ -11,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
 from typing import NamedTuple
+
+from comlad_deploy.subprocesses import run_captured
 
 # A firewall may drop a probe without an answer. This leaves time for a retry on a slow link.
 _PROBE_TIMEOUT_S = 5.0
@@ -43,23 +43,16 @@ async def import_modules(modules: Sequence[str], variables: Mapping[str, str]) -
     code = f"import {', '.join(modules)}"
     if "torch" in modules:
         code += _PRINT_GPU_COUNT
-    process = await asyncio.create_subprocess_exec(
-        *[sys.executable, "-P", "-c", code],
-        stdin=DEVNULL,
-        stdout=PIPE,
-        stderr=PIPE,
-        env={**os.environ, **variables},
-    )
-    output, errors = await process.communicate()
+    process = await run_captured(sys.executable, "-P", "-c", code, env={**os.environ, **variables})
     if process.returncode != 0:
-        last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         return Imports(error=last_line or f"exit status {process.returncode}")
 
     versions = {}
     for module in modules:
         with suppress(metadata.PackageNotFoundError):
             versions[module] = metadata.version(module)
-    printed = re.search(rb"^gpus: (\d+)", output, re.MULTILINE)
+    printed = re.search(rb"^gpus: (\d+)", process.stdout, re.MULTILINE)
     return Imports(versions=versions, gpu_count=int(printed[1]) if printed else None)
 
 

@@ -18,6 +18,7 @@ from subprocess import DEVNULL, PIPE
 from comlad.errors import ConfigError
 from comlad.system.programs import OWN_GROUP
 from comlad_deploy.hosts.destination import Destination
+from comlad_deploy.subprocesses import run_captured
 
 # These options override the user's configuration.
 _OPTIONS = {
@@ -140,13 +141,6 @@ class OpenSsh:
 
     async def _output_of(self, *arguments: str) -> str:
         """Run a short ssh command, and return its output, which is empty after an error."""
-        ssh = await asyncio.create_subprocess_exec(
-            self._program, *arguments, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
-        )
-        try:
-            output, _ = await ssh.communicate()
-        finally:
-            if ssh.returncode is None:
-                ssh.kill()
-                await ssh.wait()
-        return output.decode(errors="replace")
+        # A daemon that "Match exec" starts would keep a pipe for stderr open.
+        ssh = await run_captured(self._program, *arguments, stderr=DEVNULL)
+        return ssh.stdout.decode(errors="replace")

@@ -5,7 +5,6 @@ possible. A named environment keeps its own packages, because the user's code an
 depend on their versions. Only a dependency of comlad in an unsupported version is replaced.
 """
 
-import asyncio
 import re
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -14,16 +13,15 @@ from dataclasses import dataclass
 from functools import cache
 from importlib import metadata
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
-from comlad.system.programs import OWN_GROUP, kill_group
 from comlad_deploy.agent.messages import Platform
 from comlad_deploy.hosts.connection import HostError
+from comlad_deploy.subprocesses import run_captured
 
 # Only the dashboard and the generators of Compose and Kubernetes files need these.
 _UNUSED_ON_HOSTS = {"aiohttp", "jinja2"}
@@ -229,23 +227,11 @@ async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> No
     """Run `uv pip` outside of any project, whose settings would apply."""
     from uv import find_uv_bin  # an optional package
 
-    uv = await asyncio.create_subprocess_exec(
-        *[find_uv_bin(), "pip", *arguments, *target.uv_options, "--color=never"],
-        stdin=DEVNULL,
-        stdout=DEVNULL,
-        stderr=PIPE,
-        cwd=scratch,
-        **OWN_GROUP,
+    uv = await run_captured(
+        find_uv_bin(), "pip", *arguments, *target.uv_options, "--color=never", cwd=scratch
     )
-    try:
-        _, errors = await uv.communicate()
-    finally:
-        if uv.returncode is None:
-            kill_group(uv.pid)  # `wait` would also wait for its children
-            await uv.wait()
-
     if uv.returncode != 0:
-        reason = " ".join(errors.decode(errors="replace").split())
+        reason = " ".join(uv.stderr.decode(errors="replace").split())
         raise HostError(
             f"this machine cannot download the packages for Python {target.python} on "
             f"{target.platform} ({reason}); connect to PyPI, or set UV_DEFAULT_INDEX to an index "
