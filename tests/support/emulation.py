@@ -6,7 +6,7 @@ from typing import Any
 
 from comlad.links.table import Network
 from comlad_deploy.emulation import emulator
-from comlad_deploy.namespaces import command_in
+from comlad_deploy.namespaces import command_in, run_ip
 
 
 class Emulator(emulator.Emulator):
@@ -18,6 +18,21 @@ class Emulator(emulator.Emulator):
     def on_device(self, index: int, command: list[str]) -> list[str]:
         """Wrap a command so that it runs in the namespace of a device process."""
         return command_in(self.device_pids[index], command)
+
+    def cut(self, index: int) -> None:
+        """Drop all packets on a link, without closing connections."""
+        self._call("set_cut", index, True)
+
+    def restore(self, index: int) -> None:
+        """Undo `cut`."""
+        self._call("set_cut", index, False)
+
+    def lock_congestion(self, algorithm: str) -> None:
+        """Prevent sockets from switching to a different TCP congestion control."""
+        for index, device_pid in enumerate(self.device_pids):
+            route = f"route replace {emulator._subnet(index)}/30 congctl lock {algorithm}"
+            run_ip(self.server_pid, [f"{route} dev device{index}"])
+            run_ip(device_pid, [f"{route} dev eth0"])
 
 
 @contextmanager
@@ -31,5 +46,8 @@ def emulate(
     if isinstance(processes, int):
         processes = [[device] for device in range(processes)]
     network = Network.from_table(table)
-    with emulator.emulate(network, processes, lock_congestion=lock_congestion) as links:
-        yield Emulator(links.server_pid, links.device_pids, links._relay)
+    with emulator.emulate(network, processes) as plain:
+        links = Emulator(plain.server_pid, plain.device_pids, plain._relay)
+        if lock_congestion:
+            links.lock_congestion(table["congestion"])
+        yield links

@@ -53,14 +53,6 @@ class Emulator:
         """
         self._call("start_clock")
 
-    def cut(self, index: int) -> None:
-        """Drop all packets on a link, without closing connections."""
-        self._call("set_cut", index, True)
-
-    def restore(self, index: int) -> None:
-        """Undo `cut`."""
-        self._call("set_cut", index, False)
-
     def measure(self) -> Measurements:
         """Return the counters and timings so far. Raises ComladError if the relay has failed."""
         measurements: Measurements = self._call("measure")
@@ -91,8 +83,6 @@ def emulate(
     network: Network,
     processes: Sequence[Sequence[int]],
     seed: int = 0,
-    *,
-    lock_congestion: bool = False,
 ) -> Iterator[Emulator]:
     """Create a link for each device process. Leaving the block stops all processes on the links.
 
@@ -100,8 +90,6 @@ def emulate(
         network: The experiment's checked [network] table.
         processes: The device IDs of each process, as `Network.split` has divided them.
         seed: The seed of the packet loss and of the devices' positions in their traces.
-        lock_congestion: Whether to prevent sockets from switching to a TCP congestion control
-            algorithm other than `network.congestion`.
 
     Yields:
         The running network.
@@ -125,13 +113,7 @@ def emulate(
         relay_holder = stack.enter_context(create_namespace())
         server_holder = stack.enter_context(create_namespace(relay_holder))
         device_holders = [stack.enter_context(create_namespace(relay_holder)) for _ in processes]
-        _connect(
-            relay_holder,
-            server_holder,
-            device_holders,
-            congestion=network.congestion,
-            lock=lock_congestion,
-        )
+        _connect(relay_holder, server_holder, device_holders, network.congestion)
 
         # The pipe is duplex: the relay reads requests from its stdin, and also responds on it.
         control, relay_control = Pipe()
@@ -159,7 +141,6 @@ def _connect(
     server_holder: int,
     device_holders: Sequence[int],
     congestion: str | None,
-    lock: bool,
 ) -> None:
     """Connect the namespaces of the server and of each device to the relay's namespace.
 
@@ -168,12 +149,9 @@ def _connect(
         server_holder: The holder PID of the server's namespace.
         device_holders: The holder PID of each device namespace.
         congestion: The TCP congestion control algorithm, or None for the system's default.
-        lock: Whether to prevent sockets from choosing a different algorithm.
     """
     veth_commands = []
     interface_commands = {holder: ["link set lo up"] for holder in (server_holder, *device_holders)}
-    route_commands: dict[int, list[str]] = {holder: [] for holder in interface_commands}
-    algorithm = f"lock {congestion}" if lock else congestion
 
     def add_veth(
         holder: int, *, name: str, relay_port: str, subnet: IPv4Address, host: int
@@ -188,7 +166,9 @@ def _connect(
         ]
         # Set the congestion control on the route, because the sysctl does not accept every
         # algorithm in every namespace.
-        route_commands[holder].append(f"route replace {subnet}/30 dev {name} congctl {algorithm}")
+        if congestion:
+            route = f"route replace {subnet}/30 dev {name} congctl {congestion}"
+            interface_commands[holder].append(route)
 
     # An interface in the server's namespace is named after the device that it leads to. A port of
     # the relay is named after the namespace at the other end of its veth pair.
@@ -202,7 +182,3 @@ def _connect(
     run_ip(relay_holder, veth_commands)
     for holder, lines in interface_commands.items():
         run_ip(holder, lines)
-
-    if congestion:
-        for holder, lines in route_commands.items():
-            run_ip(holder, lines)
