@@ -152,18 +152,14 @@ def container_placement(
 
 
 def _variables_of(placement: Placement) -> dict[str, str]:
-    variables = {}
-    if placement.server is not None:
-        variables["COMLAD_SERVER"] = placement.server
+    server = placement.server
+    variables = {
+        "COMLAD_SERVER": server,
         # A launcher connects its devices directly. A proxy could not resolve the server's name.
-        host, _ = split_address(placement.server)
-        variables["no_grpc_proxy"] = host
-    if placement.keys is not None:
-        variables["COMLAD_KEYS"] = placement.keys
-    if placement.cache is not None:
-        variables["COMLAD_CACHE"] = placement.cache
-    if placement.state_home is not None:
-        variables["XDG_STATE_HOME"] = placement.state_home
-    if placement.files_home is not None:
-        variables[FILES_HOME] = placement.files_home
-    return variables
+        "no_grpc_proxy": None if server is None else split_address(server)[0],
+        "COMLAD_KEYS": placement.keys,
+        "COMLAD_CACHE": placement.cache,
+        "XDG_STATE_HOME": placement.state_home,
+        FILES_HOME: placement.files_home,
+    }
+    return {name: value for name, value in variables.items() if value is not None}
