@@ -26,7 +26,8 @@ def named_code(command: Sequence[str], directory: Path) -> list[Path]:
     is_relative = is_path(program) and not is_absolute(program)
     if is_relative or program.endswith(CODE_SUFFIXES):
         words.append(program)
-    return [real_path(directory / word) for word in words if os.path.isfile(directory / word)]
+    # Python also resolves a script's link to find its imports.
+    return [(directory / word).resolve() for word in words if os.path.isfile(directory / word)]
 
 
 def _named_modules(command: Sequence[str], directory: Path) -> list[Path]:
@@ -35,9 +36,4 @@ def _named_modules(command: Sequence[str], directory: Path) -> list[Path]:
         return []
     path = command[command.index("-m") + 1].replace(".", "/")
     candidates = (directory / f"{path}.py", directory / path / "__main__.py")
-    return [real_path(candidate) for candidate in candidates if os.path.isfile(candidate)]
-
-
-def real_path(path: Path) -> Path:
-    """The real path of a file. Python also resolves a script's link to find its imports."""
-    return Path(os.path.realpath(path))
+    return [candidate.resolve() for candidate in candidates if os.path.isfile(candidate)]

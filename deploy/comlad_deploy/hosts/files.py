@@ -26,7 +26,7 @@ from comlad.plugins.files import import_root, is_reference
 from comlad_deploy.agent.messages import FILES, HOME_DIRECTORY, RUN_DIRECTORY
 from comlad_deploy.device_files import refuse_private_key
 from comlad_deploy.hosts.listed_files import listed_paths
-from comlad_deploy.script_code import code_of, named_code, real_path
+from comlad_deploy.script_code import code_of, named_code
 from comlad_server.network.connections.welcome import shared_welcome
 from comlad_server.setup.distribution import subsets_for
 from comlad_server.setup.prepared import PreparedRun
@@ -85,7 +85,7 @@ class HostFiles:
         code = set(named_code(words, directory))
         rewritten = []
         for word in words:
-            path = real_path(directory / word)
+            path = (directory / word).resolve()
             if path in code:
                 rewritten.append(self.remote(path))
             elif Path(word) in self.listed | self.folders:
@@ -132,7 +132,7 @@ def _attack_files(experiment: Experiment) -> set[Path]:
         directory = Path(attack.directory or "")
         paths.update(code_of(attack.command, directory))
         arguments = (directory / word for word in attack.command[1:] if not os.path.isabs(word))
-        paths.update(real_path(path) for path in arguments if os.path.isfile(path))
+        paths.update(path.resolve() for path in arguments if os.path.isfile(path))
     return paths
 
 
@@ -164,8 +164,8 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
                 return [relocated(item) if isinstance(item, dict) else item for item in value]
             case str() if os.path.isabs(value):
                 path, _, name = value.rpartition(":") if is_reference(value) else (value, "", "")
-                if files.contains(real_path(Path(path))):
-                    moved = f"./{files.relative(real_path(Path(path)))}"
+                if files.contains(Path(path).resolve()):
+                    moved = f"./{files.relative(Path(path).resolve())}"
                     return f"{moved}:{name}" if name else moved
         return value
 
@@ -176,7 +176,7 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
 
     attack = experiment.attack
     if runs_program(attack):
-        directory = real_path(Path(attack.directory or ""))
+        directory = Path(attack.directory or "").resolve()
         if not files.contains(directory):
             tables["attack"]["directory"] = "."
         tables["attack"]["command"] = _filter_command(attack.command, directory, files)
@@ -189,7 +189,7 @@ def remote_code_directories(experiment: Experiment, files: HostFiles) -> list[st
 
 
 def script_directory(experiment: Experiment) -> Path:
-    return real_path(Path(experiment.devices.directory or ""))
+    return Path(experiment.devices.directory or "").resolve()
 
 
 def _device_plugins(prepared: PreparedRun) -> list[Path]:
@@ -209,7 +209,7 @@ def _filter_command(command: Sequence[str], directory: Path, files: HostFiles) -
     start = files.relative(directory) if files.contains(directory) else "."
     words = []
     for position, word in enumerate(command):
-        path = real_path(directory / word)
+        path = (directory / word).resolve()
         is_on_search_path = position == 0 and not is_path(word)
         if path in files.paths and not is_on_search_path:
             words.append("./" + os.path.relpath(files.relative(path), start))
