@@ -131,21 +131,18 @@ def _describe_wait(event: Event) -> Notice | None:
         case FinalModelPending(devices=devices):
             text = f"still waiting for {describe_devices(devices)} to confirm the final model"
             return Notice("final-model-unconfirmed", text, tuple(devices))
-    return _server_notice(event)
+        case WarningIssued(notice) if notice.code in _WAIT_CODES:
+            return notice
+        case (
+            DeadlineMissed(waited_s=float() | int())  # a configured deadline needs no explanation
+            | RoundExtended()
+            | RoundPaused()
+            | TrainingStalled()
+            | SearchStarted()
+        ):
+            return event.message()
+    return None
 
 
 def _still_waiting(awaited: str, devices: tuple[int, ...] = ()) -> Notice:
     return Notice("waiting-for-devices", f"still waiting for {awaited}", devices)
-
-
-def _server_notice(event: Event) -> Notice | None:
-    """The server's own warning, if it explains a wait."""
-    match event:
-        case WarningIssued(notice) if notice.code in _WAIT_CODES:
-            return notice
-        # A configured deadline needs no explanation.
-        case DeadlineMissed() if event.waited_s is not None:
-            return event.message()
-        case RoundExtended() | RoundPaused() | TrainingStalled() | SearchStarted():
-            return event.message()
-    return None
