@@ -7,7 +7,7 @@ import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Self
+from typing import Self
 
 import msgspec
 
@@ -15,7 +15,7 @@ from comlad.errors import ComladError
 from comlad.system.printable import printable
 from comlad.system.programs import kill_group
 from comlad_deploy.agent import bootstrap
-from comlad_deploy.agent.messages import Message, Report
+from comlad_deploy.agent.messages import Message
 from comlad_deploy.hosts.destination import Destination
 from comlad_deploy.hosts.log import LogFile
 from comlad_deploy.hosts.openssh import OpenSsh
@@ -110,17 +110,8 @@ class Connection:
             async with _within(timeout_s):
                 await self._input.drain()
 
-    async def receive[M: Message](self, kind: type[M], timeout_s: float) -> M:
+    async def receive[M: Message](self, kind: type[M], timeout_s: float | None) -> M:
         """Return the next reply; raises HostError if it is late, or is not of this kind."""
-        reply: M = await self._receive(kind, timeout_s)
-        return reply
-
-    async def receive_report(self) -> Report:
-        """Wait without a limit for the next report on the running processes; raises HostError."""
-        report: Report = await self._receive(Report, timeout_s=None)
-        return report
-
-    async def _receive(self, kind: Any, timeout_s: float | None) -> Any:
         try:
             async with _within(timeout_s):
                 reply = msgspec.json.decode(await self._read_reply(), type=kind)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
+from typing import cast
 
 from comlad.config.arguments import describe_devices, format_ids
 from comlad.errors import Notice, describe_exception, inflected, log_notice
@@ -40,6 +41,8 @@ from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.result_files import log_path, record_host
 
 logger = logging.getLogger(__name__)
+
+_REPORT = cast("type[messages.Message]", messages.Report)  # msgspec also decodes a union
 
 _MAX_LOG_BYTES = 2**25
 _MAX_REASON_LENGTH = 600
@@ -284,7 +287,7 @@ class Host:
         self._has_processes = True
 
         for _ in range(_MAX_REPORTS_PER_PROCESS * len(self.plan.processes)):
-            match await self._connection.receive_report():
+            match await self._connection.receive(_REPORT, timeout_s=None):
                 case messages.Copied() as copied:
                     self._note_directories(copied)
                 case messages.Warned(process=index, code=code, text=text):
