@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from pathlib import Path, PurePosixPath
@@ -28,7 +28,13 @@ from comlad_deploy.hosts.connection import Connection, ConnectionEnded, HostErro
 from comlad_deploy.hosts.log import LogFile
 from comlad_deploy.hosts.openssh import OpenSsh
 from comlad_deploy.hosts.processes import HostProcesses, Process
-from comlad_deploy.hosts.reports import ABSENT_ATTACKERS, HostReports, Origin, quoted
+from comlad_deploy.hosts.reports import (
+    ABSENT_ATTACKERS,
+    MAX_TEXT_LENGTH,
+    HostReports,
+    Origin,
+    quoted,
+)
 from comlad_deploy.hosts.route import Route, ServerPort
 from comlad_deploy.hosts.setup import HostSetup
 from comlad_deploy.hosts.supervision import HostStatus, SetupState
@@ -45,7 +51,6 @@ logger = logging.getLogger(__name__)
 _REPORT = cast("type[messages.Message]", messages.Report)  # msgspec also decodes a union
 
 _MAX_LOG_BYTES = 2**25
-_MAX_REASON_LENGTH = 600
 # An honest agent sends far fewer.
 _MAX_REPORTS_PER_PROCESS = 500
 _STOP_S = GRACE_S + 5  # longer than the agent waits for its processes
@@ -59,31 +64,27 @@ _SIMULTANEOUS_LOGINS = 8
 _LONGEST_TURN_S = 5.0
 
 
-class Logins:
-    """Limits the number of simultaneous logins. A stalled login soon gives up its turn."""
-
-    def __init__(self) -> None:
-        self._turns = asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
-
-    @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
-        await self._turns.acquire()
-        expiry = asyncio.create_task(asyncio.sleep(_LONGEST_TURN_S))
-        expiry.add_done_callback(lambda _: self._turns.release())
-        try:
-            yield
-        finally:
-            expiry.cancel()
-
-
 @dataclass(frozen=True, slots=True)
 class SharedResources:
     """The objects that all hosts of a run share."""
 
     openssh: OpenSsh
     server_port: ServerPort
-    logins: Logins
     reports: HostReports
+    _logins: asyncio.Semaphore = field(
+        default_factory=lambda: asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
+    )
+
+    @asynccontextmanager
+    async def login_turn(self) -> AsyncIterator[None]:
+        """Limit the number of simultaneous logins. A stalled login soon gives up its turn."""
+        await self._logins.acquire()
+        expiry = asyncio.create_task(asyncio.sleep(_LONGEST_TURN_S))
+        expiry.add_done_callback(lambda _: self._logins.release())
+        try:
+            yield
+        finally:
+            expiry.cancel()
 
 
 class Host:
@@ -106,7 +107,6 @@ class Host:
         self._log = LogFile(_MAX_LOG_BYTES)
         self._directory: Path | None = None  # the output directory, once the server has set it up
         self._run_id = ""
-        self._run_name = ""  # of the run's directory on the host
         self._has_directory = asyncio.Event()
         self._setup_state = SetupState.PENDING
         self._setup_problem = ""
@@ -123,7 +123,7 @@ class Host:
         """Log in, and prepare everything except the processes; raises HostError."""
         shared = self._shared
         await self._setup.pack_sources()
-        async with shared.logins.turn():
+        async with shared.login_turn():
             connection = await Connection.open(self.plan.destination, shared.openssh, self._log)
             self._connection = connection
             platform = await connection.receive(messages.Platform, ssh_connection.SILENCE_S)
@@ -189,8 +189,6 @@ class Host:
         self._directory = directory
         self._owned = RunDirectory(directory)
         self._run_id = run_id
-        # Hosts may share a home directory, so the name includes the host's.
-        self._run_name = re.sub(r"[^\w.-]", "-", f"{run_id[:RUN_ID_DIGITS]}-{self.name}")
         self._log.save_in(log_path(directory, self.name))
         with suppress(OSError):  # the server reports a full disk
             self._record(has_tunnel=False)
@@ -302,7 +300,9 @@ class Host:
         assert self._route is not None
         indices = map(self.plan.processes.index, processes)
         requests = {index: self.plan.request(index, self._route.port) for index in indices}
-        start = messages.Start(run_name=self._run_name, processes=requests, delay_s=delay_s)
+        # Hosts may share a home directory, so the name includes the host's.
+        run_name = re.sub(r"[^\w.-]", "-", f"{self._run_id[:RUN_ID_DIGITS]}-{self.name}")
+        start = messages.Start(run_name=run_name, processes=requests, delay_s=delay_s)
         self._connection.send(start)
 
     def _running_process(self, index: int) -> Process:
@@ -315,7 +315,7 @@ class Host:
     def _note_directories(self, copied: messages.Copied) -> None:
         if self.device_directories or not self.plan.experiment.uses_scripts:
             return
-        state = PurePosixPath(printable(copied.state, _MAX_REASON_LENGTH))
+        state = PurePosixPath(printable(copied.state, MAX_TEXT_LENGTH))
         for device in self.plan.devices:
             folder = device_directory(state, self._run_id, device)
             self.device_directories[device] = f"{self.name}:{folder}"
@@ -330,7 +330,7 @@ class Host:
             self._processes.finished.add(ids)
             return
 
-        failure = printable(failure, _MAX_REASON_LENGTH)
+        failure = printable(failure, MAX_TEXT_LENGTH)
         self._log.write(f"{_now()} {failure}")
         # Read the files, because the server's event about a ban may not have arrived yet.
         assert self._directory is not None

@@ -22,7 +22,7 @@ FAILURE_FIX = "correct the error, and list any file that the hosts need in devic
 _GATHERING_S = 3.0
 # Further kinds appear only in the host's log. The limit is per host, so none can silence another.
 _MAX_KINDS_PER_HOST = 20
-_MAX_TEXT_LENGTH = 600
+MAX_TEXT_LENGTH = 600
 _CODE = re.compile(r"[a-z0-9-]{1,60}")
 
 
@@ -97,7 +97,7 @@ class HostReports:
     def _add(self, origin: Origin, code: str | None, text: str, now: float) -> None:
         """Note a report, unless its host has reported too many kinds."""
         # With only the code as the key, the first host could put its words into all others' mouths.
-        text = printable(text, _MAX_TEXT_LENGTH)
+        text = printable(text, MAX_TEXT_LENGTH)
         key = (code, kind_of(text))
         if key not in self._kinds:
             if self._kind_counts[origin.host] == _MAX_KINDS_PER_HOST:
@@ -128,4 +128,4 @@ class HostReports:
 
 def quoted(text: str) -> str:
     """Mark the text of a host as a quotation, which it cannot end early."""
-    return '"' + printable(text, _MAX_TEXT_LENGTH).replace('"', "'") + '"'
+    return '"' + printable(text, MAX_TEXT_LENGTH).replace('"', "'") + '"'

@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from comlad.config.checks import require_packages
@@ -21,7 +21,7 @@ from comlad_deploy.hosts import supervision as supervision_module
 from comlad_deploy.hosts.authority import RunAuthority
 from comlad_deploy.hosts.bundles import Packer
 from comlad_deploy.hosts.destination import Destination
-from comlad_deploy.hosts.host import Host, Logins, SharedResources
+from comlad_deploy.hosts.host import Host, SharedResources
 from comlad_deploy.hosts.log import LogFile
 from comlad_deploy.hosts.openssh import OpenSsh
 from comlad_deploy.hosts.plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
@@ -52,20 +52,15 @@ class _Cluster:
     """The hosts of a run, and the resources of its server."""
 
     hosts: list[Host]
-    reports: HostReports
-    server_port: ServerPort
+    shared: SharedResources
     server_keys: Path
     marking: dict[str, str]  # the environment variables that mark a process for the watchdog
     fork_server: ForkServer | None
-    tasks: dict[Host, asyncio.Task[None]] = field(default_factory=dict)  # each runs `Host.run`
+    tasks: dict[Host, asyncio.Task[None]]  # each runs `Host.run`
 
     @property
     def statuses(self) -> list[HostStatus]:
         return [host.status for host in self.hosts]
-
-    def start_setups(self) -> None:
-        for host in self.hosts:
-            self.tasks[host] = asyncio.create_task(host.run())
 
     def handle_failures(self, *, may_restart: bool) -> None:
         for host in self.hosts:
@@ -74,8 +69,7 @@ class _Cluster:
     def cancel(self, hosts: Sequence[Host]) -> None:
         """Stop setting up and following these hosts. Their processes continue until `close`."""
         for host in hosts:
-            if host in self.tasks:
-                self.tasks[host].cancel()
+            self.tasks[host].cancel()
 
     async def close(self) -> None:
         """Disconnect all hosts at the same time."""
@@ -128,7 +122,7 @@ async def run_on_hosts(
         watch(event)
 
     async with _new_cluster(prepared, hosts, options, directory) as cluster:
-        async with cluster.server_port.standing_in():
+        async with cluster.shared.server_port.standing_in():
             await _set_up_enough_hosts(cluster, supervision)
         if not strict:
             _show_placement(experiment, cluster.hosts)
@@ -155,7 +149,7 @@ async def check_hosts(prepared: PreparedRun, hosts: Sequence[str]) -> int:
         ConfigError: The experiment cannot run on hosts, or too few hosts are usable.
     """
     async with _new_cluster(prepared, hosts, DeviceOptions(), directory=None) as cluster:
-        async with cluster.server_port.standing_in():
+        async with cluster.shared.server_port.standing_in():
             await _set_up_enough_hosts(cluster, Supervision(prepared.experiment.devices))
             await _wait_for_pending_hosts(cluster)
         _show_placement(prepared.experiment, cluster.hosts)
@@ -175,7 +169,7 @@ def has_same_placement(experiment: Experiment, hosts: Sequence[str], directory: 
 async def _new_cluster(
     prepared: PreparedRun, entries: Sequence[str], options: DeviceOptions, directory: Path | None
 ) -> AsyncIterator[_Cluster]:
-    """Plan the run, and create its resources. Disconnect all hosts after the block.
+    """Plan the run, and begin the setup of its hosts. Disconnect them after the block.
 
     `directory` is the output directory, or None if the hosts are only checked.
     """
@@ -193,26 +187,25 @@ async def _new_cluster(
 
         authority = RunAuthority(scratch / "server")
         packer = Packer()
-        port = ServerPort()
         reports = HostReports(logs=_logs_in(directory or scratch))
-        shared = SharedResources(OpenSsh(scratch, marking), port, Logins(), reports)
+        shared = SharedResources(OpenSsh(scratch, marking), ServerPort(), reports)
         hosts = []
         for plan in plans:
             marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
             hosts.append(Host(HostSetup(plan, packer, authority, marker), shared))
 
-        cluster = _Cluster(hosts, reports, port, authority.server_keys, marking, fork_server)
+        tasks = {host: asyncio.create_task(host.run()) for host in hosts}
+        cluster = _Cluster(hosts, shared, authority.server_keys, marking, fork_server, tasks)
         stack.push_async_callback(cluster.close)
         yield cluster
 
 
 async def _set_up_enough_hosts(cluster: _Cluster, supervision: Supervision) -> None:
-    """Begin the setup of all hosts, and return once the server may start.
+    """Return once the server may start.
 
     Raises:
         ConfigError: Too many hosts are unusable; the error gives the reason for each.
     """
-    cluster.start_setups()
     while not supervision.may_start_server(cluster.statuses, time.monotonic()):
         if problems := supervision.start_problems(cluster.statuses, time.monotonic()):
             heading = f"cannot use {len(problems)} of {len(cluster.hosts)} hosts"
@@ -237,7 +230,7 @@ async def _running(
     """Start the server, and let the hosts start their devices. Afterward, stop the server."""
     log = LogFile()
     log_level = "debug" if logger.isEnabledFor(logging.DEBUG) else "info"
-    options = [*options, f"--listen={cluster.server_port.address}"]
+    options = [*options, f"--listen={cluster.shared.server_port.address}"]
     options += [f"--keys={cluster.server_keys}", f"--log-level={log_level}"]
     try:
         await server.start(
@@ -247,7 +240,7 @@ async def _running(
             log=log.write,
         )
         log.save_in(log_path(server.directory, host=None))
-        cluster.server_port.note_server()
+        cluster.shared.server_port.note_server()
         run = read_run_file(server.directory, experiment)
         assert run is not None  # the server writes it before it listens
         for host in cluster.hosts:
@@ -258,7 +251,7 @@ async def _running(
         await server.stop()
         if server.has_started:  # otherwise the run's error shows the failures
             cluster.handle_failures(may_restart=False)
-        log_notices(logger, cluster.reports.take_remaining())
+        log_notices(logger, cluster.shared.reports.take_remaining())
         if server.owned.is_ours():
             _complete_summary(cluster, server.directory)
 
@@ -267,7 +260,7 @@ def _complete_summary(cluster: _Cluster, directory: Path) -> None:
     """Add the warnings about the hosts, and the folders of their scripts."""
     cluster.handle_failures(may_restart=False)
     warnings = [host.absence for host in cluster.hosts if host.absence is not None]
-    warnings += cluster.reports.notices
+    warnings += cluster.shared.reports.notices
     folders: dict[int, str] = {}
     for host in cluster.hosts:
         folders |= host.device_directories
@@ -283,7 +276,7 @@ async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervi
         while not events.done():
             await asyncio.wait([events], timeout=_POLL_S)
             server.owned.checked()  # the summary there may be that of a different run
-            log_notices(logger, cluster.reports.take_due(time.monotonic()))
+            log_notices(logger, cluster.shared.reports.take_due(time.monotonic()))
             if not server.has_started:
                 _check_start(server.directory, cluster, supervision)
                 continue

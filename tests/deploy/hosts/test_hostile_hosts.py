@@ -19,7 +19,7 @@ from comlad_deploy.hosts import host as host_module
 from comlad_deploy.hosts.authority import RunAuthority
 from comlad_deploy.hosts.bundles import FileBundle, Packer
 from comlad_deploy.hosts.connection import HostError
-from comlad_deploy.hosts.host import Host, Logins, SharedResources
+from comlad_deploy.hosts.host import Host, SharedResources
 from comlad_deploy.hosts.log import LogFile
 from comlad_deploy.hosts.openssh import OpenSsh
 from comlad_deploy.hosts.plan import DeviceOptions, plan_hosts
@@ -51,7 +51,7 @@ def connect(mode: str, directory: Path, times: int = 1) -> None:
     setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), marker="M")
     port = ServerPort()
     port.note_server()
-    shared = SharedResources(OpenSsh(directory, marking={}), port, Logins(), HostReports(directory))
+    shared = SharedResources(OpenSsh(directory, marking={}), port, HostReports(directory))
 
     async def connect_and_close() -> None:
         host = Host(setup, shared)

@@ -9,7 +9,7 @@ import pytest
 from support.simulated_clock import simulate
 
 from comlad_deploy.hosts.connection import HostError
-from comlad_deploy.hosts.host import Logins
+from comlad_deploy.hosts.host import SharedResources
 from comlad_deploy.hosts.setup import HostSetup
 
 CHUNK_BYTES = 2**17
@@ -45,11 +45,11 @@ def test_early_acknowledgements_do_not_lower_the_minimum_rate(
 
 @pytest.mark.parametrize(("login_s", "ninth_at"), [(1, 1), (60, 5)])
 def test_a_login_gives_up_its_turn_when_it_ends_or_stalls(login_s: int, ninth_at: int) -> None:
-    logins = Logins()
+    shared = SharedResources(openssh=Mock(), server_port=Mock(), reports=Mock())
     began_at = []
 
     async def log_in() -> None:
-        async with logins.turn():
+        async with shared.login_turn():
             began_at.append(asyncio.get_running_loop().time())
             await asyncio.sleep(login_s)
 
