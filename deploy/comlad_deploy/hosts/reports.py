@@ -5,7 +5,6 @@ pose neither as comlad nor as a different host. Time is an argument.
 """
 
 import re
-from collections import Counter
 from dataclasses import dataclass, field
 from itertools import chain
 from pathlib import Path
@@ -63,7 +62,6 @@ class HostReports:
     def __init__(self, logs: Path) -> None:
         self._logs = logs
         self._kinds: dict[object, _Kind] = {}
-        self._kind_counts: Counter[str] = Counter()  # by host
 
     def add_warning(self, origin: Origin, code: str, text: str, now: float) -> None:
         """Note a warning of a device or of its script."""
@@ -99,10 +97,10 @@ class HostReports:
         # With only the code as the key, the first host could put its words into all others' mouths.
         text = printable(text, MAX_TEXT_LENGTH)
         key = (code, kind_of(text))
-        if key not in self._kinds:
-            if self._kind_counts[origin.host] == _MAX_KINDS_PER_HOST:
-                return
-            self._kind_counts[origin.host] += 1
+        introduced = [kind for kind in self._kinds.values() if kind.origins[0].host == origin.host]
+        if key not in self._kinds and len(introduced) == _MAX_KINDS_PER_HOST:
+            return
+
         kind = self._kinds.setdefault(key, _Kind(code, text, show_at=now + _GATHERING_S))
         if origin not in kind.origins:
             kind.origins.append(origin)
