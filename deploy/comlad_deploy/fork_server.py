@@ -24,8 +24,6 @@ from dataclasses import asdict
 from comlad.system.programs import OWN_GROUP, closed_in_forks, kill_group, process_environment
 from comlad_deploy.fork_server_main import ForkRequest, parse_exit_status, parse_pid
 
-__all__ = ["PROGRAM_MODULES", "RUN_MODULE", "ForkRequest", "ForkServer", "ForkedProcess"]
-
 # The start of a command that runs a module. Python's option -P keeps the working directory out of
 # `sys.path`, so that the new process resolves plugins in the same way as this one.
 RUN_MODULE = (sys.executable, "-P", "-m")

@@ -19,6 +19,7 @@ from comlad.rounds.stages.scripts import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
 from comlad_deploy.gpus import gpu_variables
 from comlad_deploy.local import local_gpus, script_environment
+from comlad_deploy.subprocesses import STDERR
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script.notes import ScriptNotes
 from comlad_device.script.run_description import RunDescription
@@ -30,8 +31,6 @@ from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
 
-# Scripts print to this file descriptor, because standard output is reserved for the results.
-STDERR = 2
 JOIN_WARNING_S = 60.0
 
 

@@ -19,7 +19,8 @@ from comlad.system.programs import (
     send_signal,
 )
 from comlad.system.watchdog import end_marked_processes
-from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkRequest, ForkServer
+from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkServer
+from comlad_deploy.fork_server_main import ForkRequest
 from comlad_deploy.namespaces import command_in
 from comlad_device import ATTACK_FAILED
 
@@ -27,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 Process = asyncio.subprocess.Process | ForkedProcess
 
+# Scripts print to this file descriptor, because standard output is reserved for the results.
+STDERR = 2
 # A process has this many seconds to exit after SIGTERM before it is killed.
 GRACE_S = 10.0
 # Matches a log line below the level ERROR, which starts with a date and a time.

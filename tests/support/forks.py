@@ -14,8 +14,8 @@ from functools import cache
 from pathlib import Path
 from typing import IO, Any, Self
 
-from comlad_deploy.fork_server import RUN_MODULE, ForkRequest, ForkServer
-from comlad_deploy.fork_server_main import parse_exit_status, parse_pid
+from comlad_deploy.fork_server import RUN_MODULE, ForkServer
+from comlad_deploy.fork_server_main import ForkRequest, parse_exit_status, parse_pid
 
 __all__ = ["Fork", "can_fork"]
 

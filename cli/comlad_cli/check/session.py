@@ -14,7 +14,7 @@ from comlad.system.watchdog import watchdog
 from comlad_cli.check.setup import Setup
 from comlad_deploy.local import script_environment
 from comlad_deploy.script_model import StandaloneScript, captured_output
-from comlad_deploy.scripts import STDERR
+from comlad_deploy.subprocesses import STDERR
 from comlad_device.launcher.process import ScriptError
 from comlad_device.script.channel import Message
 from comlad_device.script.inspection import LoggedWarning

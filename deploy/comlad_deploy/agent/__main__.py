@@ -58,7 +58,6 @@ from comlad_deploy.fork_server import PROGRAM_MODULES, RUN_MODULE, ForkServer
 from comlad_deploy.gpus import gpu_variables, visible_gpus
 from comlad_device import SHARES_GROUP
 
-_STDERR = 2
 # Processes that have outlived their device or their agent get this long to exit.
 _LEFTOVER_GRACE_S = 2.0
 _WARNING_POLL_S = 0.5
@@ -200,7 +199,7 @@ class Agent:
 
         return await subprocesses.start(
             command,
-            stdout=_STDERR,
+            stdout=subprocesses.STDERR,
             cwd=self._filled_in(request.directory),
             variables={**variables, **self._marking, SHARES_GROUP: "1"},
             fork_server=self._fork_server if request.program else None,

@@ -70,8 +70,8 @@ _OPTIONS: list[tuple[str, Any]] = [
 ]
 
 _UNEXPLAINED = ConnectionFailure(Cause.ROUTE, "the program at this address does not speak gRPC")
-_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
-_REPORT_METHOD = f"/{_SERVICE.full_name}/ReportRetransmissions"
+SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
+_REPORT_METHOD = f"/{SERVICE.full_name}/ReportRetransmissions"
 
 
 class ServerRefusedError(Exception):
@@ -153,7 +153,7 @@ class Connector:
         """
         keys = None if self.keys is None else read_keys(self.keys)
         with self._new_channel(keys, grpc) as channel:
-            call = channel.unary_unary(f"/{_SERVICE.full_name}/{method}")
+            call = channel.unary_unary(f"/{SERVICE.full_name}/{method}")
             try:
                 call(request, timeout=_SINGLE_CALL_S)
             except grpc.RpcError as error:

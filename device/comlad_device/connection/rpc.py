@@ -22,11 +22,11 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire.arrays import DatasetDigest, decode_estimator_state, estimator_state_bound
 from comlad.wire.chunks import ChunkSizer
 from comlad_device.connection.diagnosis import is_error_page
+from comlad_device.connection.reconnect import SERVICE
 
 logger = logging.getLogger(__name__)
 
 _Call = grpc.aio.StreamStreamCall[bytes, bytes]
-_SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
 
 # How often and at what interval to check for the server's status after a failed write.
 _STATUS_POLLS = 50
@@ -49,7 +49,7 @@ class TrainStream:
         self.channel = channel
         self.token = b""  # from the `Welcome` message; authorizes downloads
         self.chunk_sizer = ChunkSizer(time.monotonic)
-        self._call: _Call = channel.stream_stream(f"/{_SERVICE.full_name}/Train")()
+        self._call: _Call = channel.stream_stream(f"/{SERVICE.full_name}/Train")()
         # Unlike `self._call.read`, iteration returns the last messages even after a failed write.
         self._messages: AsyncIterator[bytes] = aiter(self._call)
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -223,8 +223,8 @@ async def _fetch(
     channel: grpc.aio.Channel, method: str, request: Any, limit: int, log: TransferLog
 ) -> AsyncIterator[bytes]:
     """Yield the chunks of a streamed response of at most `limit` bytes."""
-    response_class = GetMessageClass(_SERVICE.methods_by_name[method].output_type)
-    path = f"/{_SERVICE.full_name}/{method}"
+    response_class = GetMessageClass(SERVICE.methods_by_name[method].output_type)
+    path = f"/{SERVICE.full_name}/{method}"
     stub: Any = channel.unary_stream(
         path, type(request).SerializeToString, response_class.FromString
     )
