@@ -194,17 +194,14 @@ def _launch(plan: Plan, volumes: Volumes, device: int) -> DeviceLaunch:
 def _attacker_services(plan: Plan, volumes: Volumes) -> AttackerServices:
     ids = attacker_ids(plan.experiment)
     is_external = isinstance(plan.experiment.attack, ExternalAttack)
-    if plan.image is None:
-        has_program = is_external or runs_program(plan.experiment.attack)
-        return AttackerServices(ids, is_untrusted=has_program)
-    if not is_external:  # the image has a filter
-        return AttackerServices(ids, is_untrusted=True, image=plan.image.name)
+    launches = {}
+    if is_external and plan.image is not None:
+        launches = {device: _launch(plan, volumes, device) for device in ids}
 
-    launches = {device: _launch(plan, volumes, device) for device in ids}
     return AttackerServices(
         ids,
-        is_untrusted=True,
-        image=plan.image.name,
+        is_untrusted=is_external or runs_program(plan.experiment.attack),
+        image=None if plan.image is None else plan.image.name,
         launches=launches,
         directory=plan.attack_directory,
     )
