@@ -54,19 +54,19 @@ def test_a_welcome_ends_only_the_lifetimes_that_it_changes(
     is_same_run: bool,
 ) -> None:
     joined_run = client._attempt.run
-    utilization = client._process.utilization
-    history = client._process.states.history
+    utilization = client.process.utilization
+    history = client.process.states.history
 
     client._attempt.accept_welcome(welcome(*assignments, run_id=run_id))
 
     assert (client._attempt.run is joined_run) == keeps_joined_run
-    assert (client._process.utilization is utilization) == is_same_run
-    assert (client._process.states.history is history) == is_same_run
+    assert (client.process.utilization is utilization) == is_same_run
+    assert (client.process.states.history is history) == is_same_run
 
 
 def test_the_next_attempt_joins_again_and_keeps_the_states(client: Client) -> None:
     joined_run = client._attempt.run
-    history = client._process.states.history
+    history = client.process.states.history
 
     client.begin_next_attempt()
     assert not client.has_joined
@@ -74,4 +74,4 @@ def test_the_next_attempt_joins_again_and_keeps_the_states(client: Client) -> No
 
     assert client.has_joined
     assert client._attempt.run is not joined_run
-    assert client._process.states.history is history
+    assert client.process.states.history is history

@@ -85,7 +85,7 @@ class Attempt:
 
         arrays = await run.dataset.get(stream)
 
-        group = run.group(welcome, arrays)
+        group = welcome.group(arrays, options.attack, options.secrets, options.attack_options)
         await self._attach_script(welcome, group)
 
         claims = run.claims(welcome, arrays, group.method.local, self.script)

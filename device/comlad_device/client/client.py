@@ -41,6 +41,9 @@ class Client:
         start_script: Ends the script, if any, and returns a fresh one with the given environment
             variables. It is called when a run needs a script, and when the script is outdated.
             None if this process cannot start one.
+
+    Attributes:
+        process: The options, and the state that lasts from one run to the next.
     """
 
     def __init__(
@@ -51,8 +54,8 @@ class Client:
         start_script: Callable[[Mapping[str, str]], ScriptProcess] | None = None,
     ) -> None:
         has_script = script is not None or start_script is not None
-        self._process = ProcessState(options, start_script, has_script=has_script)
-        self._attempt = Attempt(self._process, script)
+        self.process = ProcessState(options, start_script, has_script=has_script)
+        self._attempt = Attempt(self.process, script)
 
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
@@ -63,7 +66,7 @@ class Client:
             ConfigError: The keys or the state files are unusable, or the run conflicts with this
                 client's options.
         """
-        process = self._process
+        process = self.process
         with ExitStack() as stack:
             stack.callback(process.states.close)
             stack.callback(process.unused.flush)
@@ -81,20 +84,11 @@ class Client:
 
             if not self.has_joined:
                 return rounds
-            assert self.run_id is not None
-            process.finished_run = pb.FinishedRun(run_id=self.run_id, rounds=rounds)
-            may_continue = self._attempt.script is not None or self.options.keeps_running
+            assert process.run_id is not None
+            process.finished_run = pb.FinishedRun(run_id=process.run_id, rounds=rounds)
+            may_continue = self._attempt.script is not None or process.options.keeps_running
             process.states.release(may_continue=may_continue)
         return rounds
-
-    @property
-    def options(self) -> ClientOptions:
-        return self._process.options
-
-    @property
-    def run_id(self) -> str | None:
-        """The id of the run that the devices joined last, if any."""
-        return self._process.run_id
 
     @property
     def has_joined(self) -> bool:
@@ -103,41 +97,33 @@ class Client:
 
     def begin_next_attempt(self) -> None:
         """Prepare another call of `run`, which starts a fresh script and reads the data again."""
-        self._attempt = Attempt(self._process)
-        if self._process.final is not None:
-            self._process.final.reset()
-
-    def close_attack(self) -> None:
-        """End the attack's programs, so that the next run starts new ones."""
-        self._process.close_attack()
+        self._attempt = Attempt(self.process)
+        if self.process.final is not None:
+            self.process.final.reset()
 
     def check_saved(self) -> None:
         """Raise ConfigError if the run has ended before the requested models could be saved."""
-        if self._process.final is not None:
-            self._process.final.check_saved()
+        if self.process.final is not None:
+            self.process.final.check_saved()
 
     async def deliver_last_reply(self) -> None:
         """Let the server receive the reply that the script sent just before it left the run."""
         script = self._attempt.script
-        if script is not None and (script.has_answered or self._process.ahead.is_expected):
-            await self._process.ahead.wait_until_taken(is_wanted=lambda: script.has_answered)
-            await self._process.pending.flush()
-
-    def prepare_exit(self) -> None:
-        """Save the devices' states before an immediate exit. This may run in any thread."""
-        self._process.states.save_and_freeze()
+        if script is not None and (script.has_answered or self.process.ahead.is_expected):
+            await self.process.ahead.wait_until_taken(is_wanted=lambda: script.has_answered)
+            await self.process.pending.flush()
 
     def report_failure(self, failure: Failure) -> None:
         """Tell the server why the script has ended. This blocks, and may run in any thread."""
-        request = encode_failure_report(self._process.devices, self._process.key, failure)
-        connector = self.options.create_connector()
+        request = encode_failure_report(self.process.devices, self.process.key, failure)
+        connector = self.process.options.create_connector()
         try:
             connector.call_once("ReportFailure", request)
         except (ConfigError, NoServerError) as error:
             logger.info("could not tell the server that the script has failed: %s", error)
 
     async def _train_until_over(self) -> int:
-        connector = self.options.create_connector()
+        connector = self.process.options.create_connector()
         was_replaced = False
         while True:
             async with connector.connected(self._is_downloading) as channel:
@@ -164,10 +150,10 @@ class Client:
         admission = self._attempt.admission
         if admission is not None and admission.decoder.incomplete is not None:
             return True
-        final = self._process.final
+        final = self.process.final
         if final is not None and final.is_downloading:
             return True
-        return self.options.datasets.is_downloading
+        return self.process.options.datasets.is_downloading
 
     def _handle_rpc_error(self, error: grpc.aio.AioRpcError, connector: Connector) -> None:
         """Prepare to reconnect, or raise ServerRefusedError if retrying cannot help."""
@@ -177,7 +163,7 @@ class Client:
         if not is_transient(error) and not is_occupied:
             raise ServerRefusedError(f"{error.code().name}: {error.details()}") from error
 
-        final = self._process.final
+        final = self.process.final
         if final is not None and final.rounds is not None:
             connector.limit_wait(_CONFIRM_TIMEOUT_S)
 

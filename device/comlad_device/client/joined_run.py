@@ -34,7 +34,6 @@ class JoinedRun:
         self.model: ModelCopy | None = None
         self.buffers = BufferCopy()
         self._settings = welcome.training_settings()
-        self._options = options
         self._arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
 
     @property
@@ -48,11 +47,6 @@ class JoinedRun:
         The run ID is not enough, because a hostile server can change anything under the same ID.
         """
         return welcome.training_settings() == self._settings
-
-    def group(self, welcome: Welcome, arrays: Arrays) -> DeviceGroup:
-        """Return the devices that train on `arrays`."""
-        options = self._options
-        return welcome.group(arrays, options.attack, options.secrets, options.attack_options)
 
     def claims(
         self, welcome: Welcome, arrays: Arrays, local: LocalUpdate, script: ScriptProcess | None

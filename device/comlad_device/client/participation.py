@@ -46,19 +46,19 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
         NoServerError: The server was unreachable for the client's `connect_timeout_s`.
         ScriptError: A signal has closed `scripts`.
     """
-    logger.info("waiting for a run at %s", client.options.server)
+    logger.info("waiting for a run at %s", client.process.options.server)
     pause_s = 0.0
     while not scripts.is_closed:
         started = monotonic()
-        earlier_run = client.run_id
+        earlier_run = client.process.run_id
         try:
             await _join_next_run(client, scripts)
         except Exception as error:
-            timeout_s = client.options.connect_timeout_s
+            timeout_s = client.process.options.connect_timeout_s
             has_timed_out = isinstance(error, NoServerError) and bool(timeout_s)
             if has_timed_out or scripts.is_closed:
                 raise
-            if client.run_id != earlier_run or monotonic() - started >= _STABLE_S:
+            if client.process.run_id != earlier_run or monotonic() - started >= _STABLE_S:
                 pause_s = 0.0
             pause_s = min(max(2 * pause_s, _FIRST_PAUSE_S), _LONGEST_PAUSE_S)
             await _recover(client, scripts, error, pause_s)
@@ -84,9 +84,9 @@ async def _join_next_run(client: Client, scripts: ScriptLauncher) -> None:
         rounds = await _train(client, scripts)
         if client.has_joined:
             await _complete(client, scripts, rounds)
-            logger.info("waiting for the next run at %s", client.options.server)
+            logger.info("waiting for the next run at %s", client.process.options.server)
     finally:
-        client.close_attack()
+        client.process.close_attack()
 
 
 async def _train(client: Client, scripts: ScriptLauncher) -> int:
@@ -108,7 +108,7 @@ async def _train(client: Client, scripts: ScriptLauncher) -> int:
 
 async def _complete(client: Client, scripts: ScriptLauncher, rounds: int) -> None:
     logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
-    await asyncio.to_thread(scripts.wait, is_attacker=client.options.is_fixed_attacker)
+    await asyncio.to_thread(scripts.wait, is_attacker=client.process.options.is_fixed_attacker)
     client.check_saved()
 
 
@@ -117,7 +117,7 @@ async def _recover(
 ) -> None:
     """Log a failure, end the script, and pause before the next attempt."""
     logger.debug("failed", exc_info=error)
-    reason = describe_failure(error, client.options.server)
+    reason = describe_failure(error, client.process.options.server)
     if isinstance(error, RunReplacedError):
         logger.info("the server has started a different run; replacing the script")
     else:

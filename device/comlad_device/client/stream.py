@@ -55,13 +55,7 @@ class Stream:
         self._connector = connector
         self._attempt = attempt
         self._trainer = Trainer(attempt)
-
-        process = attempt.process
-        self._states = process.states
-        self._pending = process.pending
-        self._ahead = process.ahead
-        self._unused = process.unused
-        self._final = process.final
+        self._process = attempt.process
 
     async def train(self) -> int:
         """Reply to rounds until the run is over, and return its number of rounds.
@@ -71,12 +65,12 @@ class Stream:
             MessageError: The server sent an invalid message.
             ChangedAttackError, ChangedScriptError, ModelMismatchError: A new stream is needed.
         """
-        process = self._attempt.process
+        process = self._process
         role: Role = "honest" if process.options.attack is None else "byzantine"
         join = encode_join(
             process.devices,
             process.key,
-            wants_model=self._final is not None,
+            wants_model=process.final is not None,
             last_run=process.finished_run,
             claim=ProgramClaim(__version__, role, process.options.attack_claim),
         )
@@ -105,7 +99,7 @@ class Stream:
         The `Ready` message tells the server how much of the round this process has received. If the
         process had begun its reply, it then sends the rest, from the offset in `offer`.
         """
-        has_reply = self._pending.plan_id == offer.plan_id
+        has_reply = self._process.pending.plan_id == offer.plan_id
         resume = admission.decoder.incomplete
         if has_reply or admission.assignment is not None:
             resume = pb.Resume(plan_id=offer.plan_id, has_round=True)
@@ -122,7 +116,7 @@ class Stream:
         self._connector.admitted()
         logger.info("reconnected; continuing the unfinished round")
         if has_reply:
-            await self._pending.send(self._call, offer.offset)
+            await self._process.pending.send(self._call, offer.offset)
 
     async def _reply_to_rounds(self, admission: Admission) -> int:
         decoder = admission.decoder
@@ -136,28 +130,28 @@ class Stream:
                 case Assignment():  # a Round: the model, and these devices' tasks
                     admission.assignment = event
                     download_log = None
-                    self._unused.round_started(event.round)
-                    await self._pending.discard()
-                    if self._final is not None:
-                        self._final.training_continues()
+                    self._process.unused.round_started(event.round)
+                    await self._process.pending.discard()
+                    if self._process.final is not None:
+                        self._process.final.training_continues()
                 case None:  # a chunk of the next Round, so the last reply is no longer needed
-                    await self._pending.discard()
+                    await self._process.pending.discard()
                     done, total = decoder.progress
                     if download_log is None:
                         download_log = TransferLog("downloading the model", total, done)
                     download_log.advance(done - download_log.done)
                 case pb.Checkpoints(rounds=rounds):
-                    self._states.keep_checkpoints(tuple(rounds))
+                    self._process.states.keep_checkpoints(tuple(rounds))
                 case pb.Unused():
-                    self._unused.unused(event)
+                    self._process.unused.unused(event)
                 case pb.Rejection():
-                    self._unused.rejected(event)
-                case pb.FinalModel() if self._final is not None:
+                    self._process.unused.rejected(event)
+                case pb.FinalModel() if self._process.final is not None:
                     local = admission.group.method.local
                     await self._restore_final_state(admission.group, event)
                     empty_pool()  # both calls make room for the download
                     return_freed_memory()
-                    await self._final.receive(self._call, event, admission.welcome, local)
+                    await self._process.final.receive(self._call, event, admission.welcome, local)
                 case pb.Finished():
                     await self._call.finish()
                     return self._conclude(event)
@@ -165,27 +159,27 @@ class Stream:
 
     async def _answer(self, admission: Admission, assignment: Assignment) -> None:
         """Compute and send the reply to one round."""
-        if not await self._ahead.wait(self._call):
+        if not await self._process.ahead.wait(self._call):
             return
         group = admission.group.select_slots(assignment.slots)
         states = await self._states_before(group, assignment)
-        ahead = await self._ahead.take()
+        ahead = await self._process.ahead.take()
         if states is None:
             # `ComputedReply()` is an empty reply, which asks the server for the next round.
-            self._pending.start(assignment, compute=ComputedReply)
+            self._process.pending.start(assignment, compute=ComputedReply)
         else:
             if ahead is not None and not ahead.fits(assignment, states):
                 logger.info("discarding the training ahead for round %d", ahead.assignment.round)
                 ahead = None
             compute = partial(self._trainer.reply, group, assignment, states, ahead)
-            reply = self._pending.start(assignment, compute)
+            reply = self._process.pending.start(assignment, compute)
             if group.method.start.overlaps:
                 without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
                 rounds = admission.welcome.rounds
                 train = partial(self._trainer.train_ahead, group, without_model, rounds)
-                self._ahead.follow(reply, train)
+                self._process.ahead.follow(reply, train)
         admission.assignment = None
-        await self._pending.send(self._call)
+        await self._process.pending.send(self._call)
 
     async def _states_before(
         self, group: DeviceGroup, assignment: Assignment
@@ -194,7 +188,7 @@ class Stream:
 
         The result is None if the round closes before a lost state has been downloaded.
         """
-        history = self._states.history
+        history = self._process.states.history
         states, lost = history.states_before(assignment, group.devices, group.method.state)
         lost = tuple(slot for slot in lost if group.method.lacks_state(group.devices[slot], {}))
         if not lost:
@@ -219,15 +213,15 @@ class Stream:
         """Return a script to the state that belongs to the final model, or report its loss."""
         if self._attempt.script is None:
             return
-        await self._pending.discard()
-        await self._ahead.wait(self._call)  # the run may have stopped early
-        await self._ahead.take()
+        await self._process.pending.discard()
+        await self._process.ahead.wait(self._call)  # the run may have stopped early
+        await self._process.ahead.take()
 
         script = self._attempt.script  # the discarded computation may have replaced it
         device = group.devices[0]
         replies = map(LastAccepted, offer.last_accepted, offer.state_checksums, strict=False)
         accepted = next(replies, None)
-        state = self._states.history.final_state(device, accepted, group.method.state)
+        state = self._process.states.history.final_state(device, accepted, group.method.state)
         script.continue_from(state)
 
         next_round = offer.rounds if accepted is None else accepted.next_round
@@ -237,8 +231,8 @@ class Stream:
 
     def _conclude(self, finished: pb.Finished) -> int:
         """Handle the end of the run, and return its number of rounds."""
-        if self._final is not None:
-            self._final.conclude(finished)
+        if self._process.final is not None:
+            self._process.final.conclude(finished)
         return finished.rounds
 
 

@@ -232,7 +232,7 @@ def test_keeps_its_state_before_sending() -> None:
     _, expected = device_messages(group, assignment, {})
     checksum = fingerprint(expected[0].estimator, group.method.estimator.replicated) or 0
     accepted = replace(assignment, round=1, last_accepted=(LastAccepted(1, checksum),))
-    history = client._process.states.history
+    history = client.process.states.history
     states, lost = history.states_before(accepted, group.devices, group.method.state)
     assert not lost
     estimate = expected[0].estimator["estimate"]
