@@ -49,8 +49,7 @@ class BestModelChoice(NamedTuple):
             MessageError: The model is malformed.
         """
         best = None
-        if rounds in self.candidates:
-            assert rounds is not None
+        if rounds is not None and rounds in self.candidates:
             best = self._save(rounds)
         if isinstance(self.local, ScriptUpdate):
             self.local.scripts.send_best(best)
