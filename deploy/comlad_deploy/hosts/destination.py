@@ -23,13 +23,14 @@ class Destination:
 
     Attributes:
         name: The entry without =PYTHON. It names the host in messages and results.
+        login: [USER@]HOST, as ssh accepts it.
+        port_option: The arguments of ssh that select the port, if any.
         python: An interpreter or an environment on the host, or None to search for one.
     """
 
     name: str
-    user: str | None
-    host: str
-    port: str | None
+    login: str
+    port_option: tuple[str, ...]
     python: str | None
 
     @classmethod
@@ -41,26 +42,19 @@ class Destination:
             hint = "put any other SSH option in ~/.ssh/config"
             raise invalid_value_error("--hosts", entry, requirement, hint)
         name, _, _ = entry.partition("=")
-        return cls(name, **match.groupdict())
+        user, host, port, python = match.group("user", "host", "port", "python")
+        login = host.strip("[]") if user is None else f"{user}@{host.strip('[]')}"
+        return cls(name, login, port_option=("-p", port) if port else (), python=python)
 
     @property
     def ssh_arguments(self) -> list[str]:
         """The last arguments of ssh before the remote command."""
-        return [*self._port_option, "--", self._login]
+        return [*self.port_option, "--", self.login]
 
     @property
     def ssh_command(self) -> str:
         """The command with which the user can log in."""
-        return " ".join(["ssh", *self._port_option, self._login])
-
-    @property
-    def _port_option(self) -> list[str]:
-        return [] if self.port is None else ["-p", self.port]
-
-    @property
-    def _login(self) -> str:
-        host = self.host.strip("[]")
-        return host if self.user is None else f"{self.user}@{host}"
+        return " ".join(["ssh", *self.port_option, self.login])
 
 
 def parse_hosts(text: str | None) -> tuple[str, ...]:

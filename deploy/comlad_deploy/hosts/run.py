@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import secrets
 import sys
 import tempfile
 import time
@@ -189,11 +188,7 @@ async def _new_cluster(
         packer = Packer()
         reports = HostReports(logs=_logs_in(directory or scratch))
         shared = SharedResources(OpenSsh(scratch, marking), ServerPort(), reports)
-        hosts = []
-        for plan in plans:
-            marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
-            hosts.append(Host(HostSetup(plan, packer, authority, marker), shared))
-
+        hosts = [Host(HostSetup(plan, packer, authority), shared) for plan in plans]
         tasks = {host: asyncio.create_task(host.run()) for host in hosts}
         cluster = _Cluster(hosts, shared, authority.server_keys, marking, fork_server, tasks)
         stack.push_async_callback(cluster.close)

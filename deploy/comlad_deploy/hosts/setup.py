@@ -4,6 +4,7 @@ The files may be large, so they are sent only to a host that has passed all chec
 """
 
 import asyncio
+import secrets
 import sys
 import time
 from collections import Counter
@@ -53,7 +54,7 @@ class HostSetup:
     plan: HostPlan
     packer: Packer
     authority: RunAuthority
-    marker: str
+    marker: str = field(default_factory=lambda: f"COMLAD_HOST_{secrets.token_hex(8)}")
     gpu_count: int | None = None
     _target: Target | None = None
     _comlad: FileBundle | None = None
