@@ -6,10 +6,10 @@
 
 import shutil
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import PurePosixPath
 from subprocess import TimeoutExpired
-from typing import Any, NamedTuple
+from typing import Any
 
 from comlad.errors import ConfigError
 from comlad.experiment.experiment import Experiment, ExternalAttack
@@ -31,12 +31,6 @@ _SKIPPED_NOTE = (
 )
 
 
-class _Candidate(NamedTuple):
-    name: str  # of its directory
-    label: str
-    tables: Mapping[str, Any]
-
-
 def plan_baselines(volumes: Volumes, experiment: Experiment, *, has_attacker_image: bool) -> None:
     """Write the baselines' experiments, and remove the results of earlier ones."""
     volumes.comparison.mkdir(exist_ok=True)
@@ -49,17 +43,17 @@ def plan_baselines(volumes: Volumes, experiment: Experiment, *, has_attacker_ima
         return
 
     runs = []
-    for name, label, tables in _candidates(experiment):
+    for name, tables in _candidates(experiment):
         try:
-            baseline = read_experiment({**tables, "name": label})
+            baseline = read_experiment(tables)
         except ConfigError:  # this method does not apply to the experiment
             continue
-        if write_experiment(baseline) == write_experiment(experiment) | {"name": label}:
+        if write_experiment(baseline) == write_experiment(experiment) | {"name": baseline.name}:
             continue
         write_experiment_file(volumes.plan / name, baseline)
         # This path also leads from the copy of the run to the copy of the baseline.
         path = f"../{volumes.comparison.name}/{name}"
-        runs.append(Baseline(label, path, is_undefended=name == _UNDEFENDED))
+        runs.append(Baseline(baseline.name, path, is_undefended=name == _UNDEFENDED))
     Baselines(runs, note=_NOTE if runs else "").write(volumes.results)
 
 
@@ -101,8 +95,11 @@ def _can_simulate_baselines(experiment: Experiment, has_attacker_image: bool) ->
     return can_attack and not experiment.uses_scripts and 0 < experiment.rounds <= _MAX_ROUNDS
 
 
-def _candidates(experiment: Experiment) -> Iterator[_Candidate]:
-    """The simpler defenses keep the run's compressor and step. The preset uses its defaults."""
+def _candidates(experiment: Experiment) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the directory name and the experiment tables of each possible baseline.
+
+    The simpler defenses keep the run's compressor and step. The preset uses its defaults.
+    """
     chosen = {name: table for name, table in experiment.chosen.items() if name != "audit"}
     resolved = write_experiment(experiment)
     coding = resolved["coding"]
@@ -113,18 +110,18 @@ def _candidates(experiment: Experiment) -> Iterator[_Candidate]:
 
     if is_attacked:
         mean = uncoded | {"aggregator": {"kind": "mean"}}
-        yield _Candidate(_UNDEFENDED, "same compressor, no defense", mean)
+        yield _UNDEFENDED, mean | {"name": "same compressor, no defense"}
 
     task = {name: table for name, table in chosen.items() if name not in _METHOD_TABLES}
-    yield _Candidate("low-bandwidth", "low-bandwidth preset", task | {"preset": "low-bandwidth"})
+    yield "low-bandwidth", task | {"name": "low-bandwidth preset", "preset": "low-bandwidth"}
 
     # These two show how much of the result is due to the coding.
     if is_attacked and coding.get("load", 1) > 1 and resolved["estimator"]["kind"] == "plain":
         robust = uncoded | {"aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}}
-        yield _Candidate("no-coding", "same compressor, NNM + trimmed mean", robust)
+        yield "no-coding", robust | {"name": "same compressor, NNM + trimmed mean"}
         with_momentum = robust | {"estimator": {"kind": "momentum"}}
         label = "same compressor, NNM + trimmed mean, momentum"
-        yield _Candidate("momentum", label, with_momentum)
+        yield "momentum", with_momentum | {"name": label}
 
 
 def _has_result(volumes: Volumes, name: str) -> bool:
