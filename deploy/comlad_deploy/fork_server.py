@@ -112,14 +112,12 @@ class ForkServer:
         return None
 
     def send(self, request: ForkRequest, *, status: int, stdout: int, stderr: int) -> None:
-        """Send a request with the child's file descriptors, which the caller must still close.
+        """After `warm_up`, send a request with the child's descriptors, without closing them.
 
         Raises:
-            OSError: The fork server is unavailable, or the request is too large.
+            OSError: The fork server has exited, or the request is too large.
         """
-        self.warm_up(self._libraries)
-        if self._link is None:
-            raise OSError("the fork server is unavailable")
+        assert self._link is not None
         message = json.dumps(asdict(request)).encode()
         socket.send_fds(self._link, [message], [status, stdout, stderr])
 
