@@ -4,7 +4,6 @@
 `report` runs them in the volume `comparison`, which the server can read.
 """
 
-import shutil
 import time
 from collections.abc import Iterator
 from pathlib import PurePosixPath
@@ -15,7 +14,7 @@ from comlad.errors import ConfigError
 from comlad.experiment.experiment import Experiment, ExternalAttack
 from comlad.experiment.toml_tables import read_experiment, write_experiment
 from comlad_cli.compose.cli import run_comlad
-from comlad_cli.compose.volumes import Volumes
+from comlad_cli.compose.volumes import Volumes, remove_contents
 from comlad_server.monitoring.dashboard.baselines import Baseline, Baselines
 from comlad_server.records.reader import read_summary
 from comlad_server.storage.result_files import write_experiment_file
@@ -35,8 +34,7 @@ def plan_baselines(volumes: Volumes, experiment: Experiment, *, has_attacker_ima
     """Write the baselines' experiments, and remove the results of earlier ones."""
     volumes.comparison.mkdir(exist_ok=True)
     volumes.comparison.chmod(0o777)  # `report` runs as the unknown owner of the output directory
-    for directory in volumes.comparison.iterdir():
-        shutil.rmtree(directory)
+    remove_contents(volumes.comparison)
 
     if not _can_simulate_baselines(experiment, has_attacker_image):
         Baselines(note=_SKIPPED_NOTE).write(volumes.results)

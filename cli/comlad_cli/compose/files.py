@@ -16,7 +16,7 @@ from typing import Any
 
 from comlad.errors import join_names
 from comlad.plugins.files import is_reference
-from comlad_cli.compose.volumes import OutsideRootError, Volumes
+from comlad_cli.compose.volumes import OutsideRootError, Volumes, remove_contents
 from comlad_deploy.device_files import refuse_private_key
 
 # Installed packages include the keys of their own tests.
@@ -41,7 +41,7 @@ def share_experiment(
     """
     source = volumes.experiment
     target = volumes.copies / "experiment"
-    _remove_contents(target)
+    remove_contents(target)
 
     named = {file, *_named_paths(source, file, tables)}
     files = set(_files_in(source, file.parent))
@@ -135,14 +135,6 @@ def _is_public(root: Path, file: Path) -> bool:
     mode = (root / file).stat().st_mode
     is_private_program = mode & stat.S_IXUSR and not mode & stat.S_IXOTH
     return can_reach and bool(mode & stat.S_IROTH) and not is_private_program
-
-
-def _remove_contents(directory: Path) -> None:
-    for path in directory.glob("*"):
-        if path.is_dir():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
 
 
 def _copy_file(source: Path, target: Path) -> None:

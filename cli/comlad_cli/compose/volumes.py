@@ -1,6 +1,7 @@
 """The directories that the containers of a Compose cluster share."""
 
 import re
+import shutil
 from collections.abc import Iterable, Mapping
 from itertools import count
 from pathlib import Path
@@ -45,6 +46,14 @@ class Volumes:
         host = variables.get("EXPERIMENT_ROOT") or "."
         mounts = "|".join(map(re.escape, [f"{self.copies}/experiment", str(self.experiment)]))
         return re.sub(rf"(?<![\w./-])({mounts})(?![\w.-])", lambda _: host, message)
+
+
+def remove_contents(directory: Path) -> None:
+    for path in directory.glob("*"):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def set_aside(paths: Iterable[Path], directory: Path) -> None:
