@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.cluster import PATIENCE_S, read_rounds, wait_until
+from support.cluster import PATIENCE_S, SAFE_DEADLINE_S, read_rounds, wait_until
 from support.loopback import loopback_server
 from support.parity import compare_engines, run_simulated
 from support.scripts import table_script
@@ -168,13 +168,14 @@ def test_a_count_that_changes_during_its_first_round_is_replayed(tmp_path: Path)
 @pytest.mark.long
 def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(tmp_path: Path) -> None:
     def experiment(rounds: int, **keys: Any) -> PreparedRun:
-        devices = DEVICES | {"tolerate": 1} | keys
+        # The quorum prevents a step without device 3 if that device is slow.
+        devices = DEVICES | {"tolerate": 1, "quorum": 4, "too_few": "skip"} | keys
         rule = {"kind": "trimmed-mean"}
         return with_scripts(
             tmp_path, f"claim:3:{10**9}", rounds=rounds, devices=devices, aggregator=rule
         )
 
-    stopped = experiment(1, cap=1.0, too_few="skip", deadline_s=0.2)  # saves the number
+    stopped = experiment(1, cap=1.0, deadline_s=SAFE_DEADLINE_S)  # saves the number
     for each in (stopped, experiment(3, samples=[16] * 4)):
         with (
             loopback_server(each, tmp_path, resume=each is not stopped) as server,
