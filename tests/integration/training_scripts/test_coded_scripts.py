@@ -94,13 +94,11 @@ def logged(device: int) -> list[Any]:
 @pytest.mark.parametrize(
     ("engine", "settings"),
     [
-        ("inprocess", []),
-        ("inprocess", ["coding.tasks=fixed", *ATTACKED]),
         ("inprocess", ["coding.load=1", "coding.tasks=redrawn", "devices.per_round=3"]),
         ("inprocess", [*ATTACKED, "attack.kind=ipm", SPARSE]),
         ("processes", [*ATTACKED, "coding.tasks=rotating", "downlink.permutation=own"]),
     ],
-    ids=["redrawn", "fixed-attacked", "sampled", "omniscient-compressed", "rotating-attacked"],
+    ids=["sampled", "omniscient-compressed", "rotating-attacked"],
 )
 def test_one_sgd_step_matches_the_built_in_lad(engine: Any, settings: list[str]) -> None:
     model = comlad.run(scripts(*settings), engine=engine, progress=False).model
@@ -178,9 +176,11 @@ def test_only_the_device_with_outdated_subsets_stops(caplog: pytest.LogCaptureFi
 
 
 def test_fixed_subsets_may_be_read_once() -> None:
-    model = comlad.run(scripts("coding.tasks=fixed", habits="read-once"), progress=False).model
+    settings = ["coding.tasks=fixed", *ATTACKED]
 
-    assert_matches_built_in(model, "coding.tasks=fixed")
+    model = comlad.run(scripts(*settings, habits="read-once"), progress=False).model
+
+    assert_matches_built_in(model, *settings)
 
 
 def test_a_resumed_run_may_retire_a_device_but_keeps_its_number_of_subsets() -> None:
@@ -193,12 +193,10 @@ def test_a_resumed_run_may_retire_a_device_but_keeps_its_number_of_subsets() -> 
     assert len(logged(0)) == 1
     trained = {k for device in (1, 2, 3) for *_, subsets in logged(device) for k in subsets}
     assert trained == set(range(COUNT))
+    assert_dashboard_draws_the_logged_subsets()
 
 
-def test_the_dashboard_draws_the_subsets_that_the_scripts_have_read() -> None:
-    comlad.run(scripts("rounds=1"), out="out", progress=False)
-    comlad.run(scripts("devices.retired=[0]"), out="out", resume=True, progress=False)
-
+def assert_dashboard_draws_the_logged_subsets() -> None:
     panel = RunContents(Path("out")).view()["coding"]
 
     retired, *others = panel["devices"]

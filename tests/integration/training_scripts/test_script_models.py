@@ -19,7 +19,7 @@ from comlad_cli.compose.volumes import Volumes
 from comlad_cli.main import main
 from comlad_cli.study.script_models import ScriptModels, UnseededScriptError
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("no_figures")]
 
 # Every round adds 1 to each weight. "random" is not seeded, like a new head on a pretrained body.
 SCRIPT = """
@@ -60,7 +60,7 @@ name = "tuning"
 rounds = 2
 preset = "fedavg"
 problem = { kind = "script" }
-devices = { count = 2, command = ["python", "train.py"] }
+devices = { count = 1, command = ["python", "train.py"] }
 """
 STUDY = """
 seeds = 1
@@ -81,6 +81,10 @@ def pretrain(value: float) -> None:
     np.savetxt("pretrained.txt", [value, value])
 
 
+def use_two_devices() -> None:
+    Path("experiment.toml").write_text(EXPERIMENT.replace("count = 1", "count = 2"))
+
+
 def run(*options: str, out: str = "out") -> None:
     main(["run", "experiment.toml", "--engine=inprocess", f"--out={out}", *options])
 
@@ -90,10 +94,10 @@ def weight_in(file: str) -> float:
 
 
 def test_a_resume_keeps_the_model_that_the_script_had_at_the_start() -> None:
-    run("--set=devices.count=1")
+    run()
     pretrain(100)
 
-    run("--set=devices.count=1", "--resume", "--set=rounds=3")
+    run("--resume", "--set=rounds=3")
 
     (folder,) = summary_in(Path("out"))["device_directories"].values()
     assert weight_in("out/initial.safetensors") == 10
@@ -105,6 +109,7 @@ def test_a_resume_keeps_the_model_that_the_script_had_at_the_start() -> None:
 def test_a_resume_keeps_the_model_and_the_folders_but_a_new_run_does_not(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    use_two_devices()
     run("--engine=processes")
 
     first = summary_in(Path("out"))["device_directories"]
@@ -164,6 +169,7 @@ def test_a_resume_without_the_kept_model_is_refused() -> None:
 
 @pytest.mark.long
 def test_a_run_that_failed_before_its_first_round_keeps_no_stale_model() -> None:
+    use_two_devices()
     fails_on_one_device = SCRIPT.replace(
         "with comlad", "assert not int(os.environ['COMLAD_DEVICE'])\nwith comlad"
     )
@@ -254,7 +260,7 @@ def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() ->
     def study() -> dict[str, set[float]]:
         main(["study", "study.toml", "--out=study", "--jobs=1"])
         runs = json.loads(Path("study/results.json").read_text())["runs"]
-        assert all(list(Path(run["files"]).glob("*/device-1/rounds.txt")) for run in runs)
+        assert all(list(Path(run["files"]).glob("*/device-0/rounds.txt")) for run in runs)
         names = ("first", "random")
         return {name: {run["metrics"][f"site_local/{name}"][-1] for run in runs} for name in names}
 
@@ -270,7 +276,7 @@ def test_a_study_shares_one_model_and_takes_it_again_only_if_it_has_changed() ->
     assert repeated == first
     assert starts == "0"  # only to compare its model
     assert changed["first"] == {100 + 2}
-    assert len(list(Path("study").rglob("device-1/rounds.txt"))) == 2 * 2  # models × variants
+    assert len(list(Path("study").rglob("device-0/rounds.txt"))) == 2 * 2  # models × variants
 
 
 def write_two_scripts(first: str, second: str) -> list[str]:
@@ -336,8 +342,8 @@ def test_a_bandwidth_measurement_refuses_to_compare_two_random_models(
 def test_a_bandwidth_measurement_keeps_the_files_of_its_scripts() -> None:
     main(["bandwidth", "experiment.toml", "--loopback", "--out=measured"])
 
-    (file,) = Path("measured").rglob("device-1/rounds.txt")
-    assert file.read_text() == "1:0 1:1 "
+    (file,) = Path("measured").rglob("device-0/rounds.txt")
+    assert file.read_text() == "0:0 0:1 "
 
 
 @pytest.mark.long
@@ -359,6 +365,7 @@ def test_kubernetes_keeps_a_model_that_is_too_large_for_its_manifests(
 def test_compose_takes_the_model_in_a_mirror_and_keeps_it_for_a_resume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    use_two_devices()
     volumes = Volumes(tmp_path)
     for directory in (volumes.experiment, volumes.results, volumes.keys):
         directory.mkdir()

@@ -58,14 +58,14 @@ def run(tables: dict[str, Any], engine: str, out: str, *options: str) -> str:
     return done.stdout + done.stderr
 
 
-def take_final_models() -> list[dict[str, list[float]]]:
+def take_final_models(count: int = 2) -> list[dict[str, list[float]]]:
     """Read and delete the files that the scripts have written after their loops."""
     models = []
     for path in sorted(Path.cwd().glob("final-*.npz")):
         with np.load(path) as arrays:
             models.append({name: arrays[name].tolist() for name in arrays})
         path.unlink()
-    assert len(models) == 2
+    assert len(models) == count
     return models
 
 
@@ -91,8 +91,8 @@ class Site:
 
 
 @contextmanager
-def sites(address: str, *faults: str) -> Iterator[list[Site]]:
-    started = [Site(address, device, faults) for device in range(2)]
+def sites(address: str, *faults: str, count: int = 2) -> Iterator[list[Site]]:
+    started = [Site(address, device, faults) for device in range(count)]
     try:
         yield started
     finally:
@@ -164,14 +164,16 @@ def test_a_resumed_run_keeps_only_the_state_of_accepted_updates(engine: str) -> 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_reports_a_state_whose_structure_has_changed_as_lost(engine: str) -> None:
-    run(experiment(rounds=2), engine, "out", "--checkpoint-every=1")
-    output = run(experiment("changed", rounds=3), engine, "out", "--checkpoint-every=1", "--resume")
+    run(experiment(rounds=2, count=1), engine, "out", "--checkpoint-every=1")
+    changed = experiment("changed", rounds=3, count=1)
 
-    assert summary_in(Path("out"))["lost_states"] == {"0": 1, "1": 1}
+    output = run(changed, engine, "out", "--checkpoint-every=1", "--resume")
+
+    assert summary_in(Path("out"))["lost_states"] == {"0": 1}
     warning = only_notice(summary_in(Path("out")), "run-has-lost-state")
-    assert warning.devices == (0, 1)
+    assert warning.devices == (0,)
     assert warning.text in output
-    assert [model["rounds"] for model in take_final_models()] == [[2], [2]]
+    assert [model["rounds"] for model in take_final_models(count=1)] == [[2]]
 
 
 @pytest.mark.long
@@ -198,27 +200,27 @@ def test_both_sides_report_a_state_that_is_lost_before_the_final_model(tmp_path:
 def test_a_device_replaces_its_deleted_state_directory(tmp_path: Path) -> None:
     faults = ("wait:0:1", "kill:0:3")
     with (
-        serving(experiment(rounds=5, quorum=2), tmp_path) as server,
-        sites(server.address, *faults) as running,
+        serving(experiment(rounds=5, count=1), tmp_path) as server,
+        sites(server.address, *faults, count=1) as running,
     ):
         supervise(running, until_file="wait-0-1")
-        shutil.rmtree("state", ignore_errors=True)  # device 1 may be writing
+        shutil.rmtree("state", ignore_errors=True)  # the device may be writing
         Path("continue").touch()
         supervise(running)
         summary = server.finish()
 
-    assert [model["rounds"] for model in take_final_models()] == [[0, 1, 2, 3, 4]] * 2
+    assert [model["rounds"] for model in take_final_models(count=1)] == [[0, 1, 2, 3, 4]]
     assert "lost_states" not in summary
     assert "run-has-lost-state" not in codes(summary)
 
 
 @pytest.mark.long
-def test_devices_report_that_they_cannot_save_until_the_directory_is_back(tmp_path: Path) -> None:
+def test_a_device_reports_that_it_cannot_save_until_the_directory_is_back(tmp_path: Path) -> None:
     Path("state").symlink_to(tmp_path / "disk")
     Path("disk").mkdir()
     with (
-        serving(experiment(rounds=5, quorum=2), tmp_path) as server,
-        sites(server.address, "wait:0:1", "pause:0:2", "kill:0:3") as running,
+        serving(experiment(rounds=5, count=1), tmp_path) as server,
+        sites(server.address, "wait:0:1", "pause:0:2", "kill:0:3", count=1) as running,
     ):
         supervise(running, until_file="wait-0-1")
         Path("disk").rename("unmounted")
@@ -231,4 +233,4 @@ def test_devices_report_that_they_cannot_save_until_the_directory_is_back(tmp_pa
 
     assert 0 in only_notice(summary, "devices-cannot-save-state").devices
     assert server.says("reported that saving the state has failed")
-    assert [model["rounds"] for model in take_final_models()] == [[0, 1, 2, 3, 4]] * 2
+    assert [model["rounds"] for model in take_final_models(count=1)] == [[0, 1, 2, 3, 4]]

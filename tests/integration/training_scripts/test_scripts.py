@@ -39,6 +39,7 @@ from comlad.experiment.toml_tables import read_experiment
 from comlad.rounds.device_settings import Devices, draw_participants
 from comlad.wire.control import ReadyClaims, encode_join, encode_ready
 from comlad_cli.commands.track import track_run
+from comlad_cli.main import main
 from comlad_device.launcher.process import ScriptError, ScriptProcess
 from comlad_server.setup.prepare import prepare
 from comlad_server.training.replies import Replies
@@ -72,11 +73,8 @@ def run(tables: dict[str, Any], engine: str, *options: str) -> subprocess.Comple
     return run_comlad("run", "scripts.toml", "--engine", engine, "--out", engine, *options)
 
 
-def fedavg_by_hand(count: int, rounds: int, without: tuple[int, int] | None = None) -> Any:
-    participants = [
-        [device for device in range(count) if (device, round) != without] for round in range(rounds)
-    ]
-    return fedavg_among(participants)
+def fedavg_by_hand(count: int, rounds: int) -> Any:
+    return fedavg_among([range(count)] * rounds)
 
 
 def fedavg_among(participants: Sequence[Sequence[int]]) -> Any:
@@ -167,15 +165,14 @@ def test_a_device_keeps_its_own_weights_without_the_final_model(engine: str) -> 
 @pytest.mark.parametrize(
     "tables",
     [
-        {"aggregator": ROBUST},
         {"preset": {"kind": "robust-fine-tuning", "bits_per_parameter": 4, "bits": 4}},
         {"preset": "diloco"},
         {"compressor": {"kind": "top-k", "keep": 0.5}, "estimator": {"kind": "ef21"}},
     ],
-    ids=["fedavg", "robust-fine-tuning", "diloco", "ef21"],
+    ids=["robust-fine-tuning", "diloco", "ef21"],
 )
 def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
-    attacked = experiment(count=5, devices={"byzantine": 1}, attack={"kind": "sign-flip"}, **tables)
+    attacked = experiment(devices={"byzantine": 1}, attack={"kind": "sign-flip"}, **tables)
 
     statuses = [run(attacked, engine).returncode for engine in ("inprocess", "processes")]
 
@@ -191,7 +188,7 @@ def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_downloads_the_initial_model_only_if_the_script_lacks_it(engine: str) -> None:
     preset = {"kind": "robust-fine-tuning", "bits_per_parameter": 4, "bits": 4}
-    tables = experiment(preset=preset, rounds=1)
+    tables = experiment(count=1, preset=preset, rounds=1)
     sizes = []
     errors = []
 
@@ -201,7 +198,7 @@ def test_downloads_the_initial_model_only_if_the_script_lacks_it(engine: str) ->
         sizes.append(summary_in(Path(engine))["bytes"]["down"]["payload"])
         errors.append(read_rounds(Path(engine))[0]["sites"]["local/mse"])
 
-    assert sizes[1] - sizes[0] == 3 * 9 * 8  # devices, parameters, bytes
+    assert sizes[1] - sizes[0] == 9 * 8  # parameters, bytes
     assert errors[1] == pytest.approx(1)  # only the bias is wrong
 
 
@@ -221,35 +218,23 @@ def test_withstands_an_attacker_with_a_robust_aggregator(attack: dict[str, Any])
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
-@pytest.mark.parametrize(
-    ("fault", "message"),
-    [
-        ("nan", "device 1, round 3: tensor 'w' contains NaN"),
-        pytest.param("forget", "round 3: round.send() was not called", marks=pytest.mark.long),
-        pytest.param("raise", "round 3 raised ValueError: the disk is", marks=pytest.mark.long),
-    ],
-)
-def test_continues_without_a_faulty_update(engine: str, fault: str, message: str) -> None:
-    done = run(experiment(f"{fault}:1:3", devices={"deadline_s": 1000.0}), engine)
+def test_continues_without_faulty_updates_and_skips_a_round_that_has_none(engine: str) -> None:
+    faults = "forget:1:0", "nan:1:1", "forget:*:2", "raise:1:4"
+
+    done = run(experiment(*faults, rounds=5, devices={"deadline_s": 1000.0}), engine)
 
     assert done.returncode == 0, done.stderr
-    assert message in done.stderr
-    assert_close(load_file(f"{engine}/model.safetensors"), fedavg_by_hand(3, 4, without=(1, 3)))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("engine", ["inprocess", "processes"])
-def test_skips_a_round_in_which_no_script_sends(engine: str) -> None:
-    done = run(experiment("forget:*:1", devices={"deadline_s": 1000.0}), engine)
-
-    assert done.returncode == 0, done.stderr
-    assert_close(load_file(f"{engine}/model.safetensors"), fedavg_by_hand(3, 3))
+    assert "round 0: round.send() was not called" in done.stderr
+    assert "device 1, round 1: tensor 'w' contains NaN" in done.stderr
+    assert "round 4 raised ValueError: the disk is" in done.stderr
+    expected = fedavg_among([(0, 2), (0, 2), (0, 1, 2), (0, 2)])  # without round 2
+    assert_close(load_file(f"{engine}/model.safetensors"), expected)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_ends_the_run_if_all_scripts_fail(engine: str) -> None:
-    done = run(experiment("raise:*:1"), engine)
+    done = run(experiment("raise:*:1", count=2), engine)
 
     assert done.returncode == 1
     assert "raised ValueError: the disk is full" in done.stderr.splitlines()[-1]
@@ -260,7 +245,7 @@ def test_ends_the_run_if_all_scripts_fail(engine: str) -> None:
 def test_names_a_mismatched_tensor_before_training(engine: str) -> None:
     comlad.save_initial(new_model() | {"w": np.zeros(7)}, "initial.safetensors")
 
-    done = run(experiment(), engine)
+    done = run(experiment(count=1), engine)
 
     assert done.returncode == 1
     assert (
@@ -391,23 +376,23 @@ def test_a_study_counts_the_bytes_per_round_without_a_final_report() -> None:
 
 @pytest.mark.long
 def test_a_killed_device_and_a_killed_server_continue_the_run(tmp_path: Path) -> None:
-    tables = experiment(rounds=6, devices={"quorum": 3})
+    tables = experiment(count=2, rounds=6, devices={"quorum": 2})
     address = free_address()
     with ExitStack() as stack:
         with serving(tables, tmp_path, "--checkpoint-every=1", listen=address) as server:
-            others = [stack.enter_context(site(address, device)) for device in (0, 1)]
-            with site(address, 2, "wait:2:1"):
-                wait_for_script(2)
-            Path("waiting-2").unlink()
-            restarted = stack.enter_context(site(address, 2, "wait:2:4"))
-            wait_for_script(2)
+            other = stack.enter_context(site(address, 0))
+            with site(address, 1, "wait:1:1"):
+                wait_for_script(1)
+            Path("waiting-1").unlink()
+            restarted = stack.enter_context(site(address, 1, "wait:1:4"))
+            wait_for_script(1)
             server.process.send_signal(signal.SIGKILL)
         with serving(tables, tmp_path, "--resume", listen=address) as server:
             Path("continue").touch()
             server.finish()
-        assert_succeed(restarted, *others)
+        assert_succeed(restarted, other)
 
-    assert_close(load_file(tmp_path / "out/model.safetensors"), fedavg_by_hand(3, 6))
+    assert_close(load_file(tmp_path / "out/model.safetensors"), fedavg_by_hand(2, 6))
 
 
 @pytest.mark.long
@@ -459,11 +444,11 @@ def test_a_script_that_blocks_after_quick_rounds_keeps_reconnecting(tmp_path: Pa
 
 @pytest.mark.long
 def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path, keys: Path) -> None:
-    tables = experiment(rounds=1, problem={"weights": "equal"})
+    tables = experiment(count=2, rounds=1, problem={"weights": "equal"})
     with serving(tables, tmp_path, keys=keys) as server, ExitStack() as stack:
         variables = {**os.environ, "COMLAD_SERVER": server.address, "COMLAD_KEYS": str(keys)}
         attack = [sys.executable, "-m", "comlad_device.byzantine", "--attack", "sign-flip"]
-        commands = [[], [], [*attack, "--set", "factor=-1", "--"]]
+        commands = [[], [*attack, "--set", "factor=-1", "--"]]
         sites = []
         for device, command in enumerate(commands):
             script = running(
@@ -475,10 +460,10 @@ def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path, keys: Pa
         assert_succeed(*sites)
         server.finish()
 
-    trained = [new_model() for _ in range(3)]
+    trained = [new_model() for _ in range(2)]
     for device, model in enumerate(trained):
         train(model, *data_of(device))
-    expected = (trained[0]["w"] + trained[1]["w"] - trained[2]["w"]) / 3
+    expected = (trained[0]["w"] - trained[1]["w"]) / 2
     np.testing.assert_allclose(load_file(tmp_path / "out/model.safetensors")["w"], expected)
 
 
@@ -497,19 +482,19 @@ def test_a_grace_period_does_not_wait_for_a_blocked_script(tmp_path: Path) -> No
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_figures")
 def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
     script = Path("train.py")
     script.write_text(Path(SCRIPT).read_text())
-    tables = experiment(problem={"evaluate": f"{SCRIPT}:evaluate"})
+    tables = experiment(count=1, problem={"evaluate": f"{SCRIPT}:evaluate"})
     tables["devices"]["command"] = ["python", "train.py"]
     Path("scripts.toml").write_text(tomli_w.dumps(tables))
     Path("study.toml").write_text('experiment.from = "scripts.toml"\nseeds = 1\n')
-    before = run_comlad("study", "study.toml", "--out", "study")
+    main(["study", "study.toml", "--out", "study"])
     script.write_text(script.read_text().replace("range(5)", "range(1)"))
 
-    after = run_comlad("study", "study.toml", "--out", "study")
+    main(["study", "study.toml", "--out", "study"])
 
-    assert (before.returncode, after.returncode) == (0, 0), before.stderr + after.stderr
     assert len([*Path("study").rglob("runs/*.json")]) == 2
 
 

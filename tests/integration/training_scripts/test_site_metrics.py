@@ -52,19 +52,22 @@ def data(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def tables(data: Path, *behaviors: str, **changes: Any) -> dict[str, Any]:
-    devices = {"count": 5, "byzantine": [1], "deadline_s": PATIENCE_S}
+def tables(data: Path, *behaviors: str, count: int = 1, **changes: Any) -> dict[str, Any]:
+    command = table_script.command(data, *behaviors)
     return {
         "name": "sites",
         "rounds": 100,
-        "devices": changes.pop("devices", devices)
-        | {"command": table_script.command(data, *behaviors)},
+        "devices": {"count": count, "command": command} | changes.pop("devices", {}),
         "problem": table_script.problem(data) | {"evaluate": f"{data}/evaluate.py:evaluate"},
-        "attack": {"kind": "sign-flip"},
         "aggregator": {"kind": "trimmed-mean"},
         "step": {"learning_rate": 1.0},
         **changes,
     }
+
+
+def attacked(data: Path, count: int = 3, **changes: Any) -> dict[str, Any]:
+    devices = {"byzantine": [1], "deadline_s": PATIENCE_S}
+    return tables(data, count=count, devices=devices, attack={"kind": "sign-flip"}, **changes)
 
 
 def reporting(data: Path, *behaviors: str, **changes: Any) -> PreparedRun:
@@ -81,9 +84,10 @@ def built_in(data: Path, **changes: Any) -> dict[str, Any]:
 def test_both_engines_and_a_replay_stop_early_alike(
     data: Path, tmp_path: Path, evaluation: dict[str, Any], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    prepared = reporting(data, evaluation=evaluation)
+    experiment = attacked(data, evaluation=evaluation)
+    prepared = prepare(read_experiment(experiment))
     out = tmp_path / "networked"
-    file = write_experiment_file(tmp_path, tables(data, evaluation=evaluation))
+    file = write_experiment_file(tmp_path, experiment)
 
     networked = run_on_loopback(prepared, out)
     local = run_prepared(prepared, tmp_path / "local", RunSettings("inprocess")).to_json()
@@ -94,13 +98,13 @@ def test_both_engines_and_a_replay_stop_early_alike(
     assert networked["stopped_early"]
     assert 0 < networked["best"]["rounds"] < networked["rounds"] < 100
     assert networked["sites"]["rounds"] == networked["rounds"]
-    assert networked["final_model"]["received"] == [0, 1, 2, 3, 4]
+    assert networked["final_model"]["received"] == [0, 1, 2]
     assert "recovery" not in networked["traffic"]["purposes"]
     for key in ("rounds", "best", "sites", "model_sha256", "metrics"):
         assert networked[key] == local[key] == replayed[key]
     for way, layers in local["bytes"].items():
         assert layers["message"] == networked["bytes"][way]["message"]
-    shorter = comlad.run(tables(data, rounds=local["best"]["rounds"]))
+    shorter = comlad.run(attacked(data, rounds=local["best"]["rounds"]))
     for directory in (out, tmp_path / "local"):
         assert np.array_equal(load_file(directory / "best/model.safetensors")["w"], shorter.model)
 
@@ -118,6 +122,7 @@ def test_the_best_model_and_the_patience_survive_a_resume(
     run(whole.summary["best"]["rounds"] + 2, out=tmp_path / "out")
     resumed = run(100, out=tmp_path / "out", resume=True)
 
+    assert whole.summary["stopped_early"]
     assert resumed.summary["rounds"] == whole.summary["rounds"]
     assert resumed.summary["best"] == whole.summary["best"]
     assert resumed.best_model is not None
@@ -126,7 +131,7 @@ def test_the_best_model_and_the_patience_survive_a_resume(
 
 
 def test_site_metrics_belong_to_the_round_of_their_model(data: Path) -> None:
-    longer, shorter = (comlad.run(tables(data, rounds=t)) for t in (5, 3))
+    longer, shorter = (comlad.run(attacked(data, count=5, rounds=t)) for t in (5, 3))
 
     losses = sorted(each["loss"] for each in shorter.site_metrics.values())
     assert shorter.metrics["site_loss"] == pytest.approx(np.mean(losses[1:-1]))
@@ -135,8 +140,9 @@ def test_site_metrics_belong_to_the_round_of_their_model(data: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_figures")
 def test_a_study_uses_site_metrics_if_the_server_has_none(data: Path, tmp_path: Path) -> None:
-    experiment = tables(data, rounds=4)
+    experiment = tables(data, count=2, rounds=4)
     del experiment["problem"]["evaluate"], experiment["name"]
     study = {"seeds": [0], "table": {"value": "site_accuracy"}}
 
@@ -198,16 +204,16 @@ def test_a_slow_evaluation_misses_the_summary_but_ends_normally(
     data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_final, "SILENCE_S", 0.05)  # shorter than the interval of `Working`
-    prepared = reporting(data, "blocked", rounds=2, devices={"count": 5, "byzantine": [1]})
+    prepared = reporting(data, "blocked", count=2, rounds=2)
 
     with loopback_server(prepared, tmp_path, stay_s=PATIENCE_S) as server:
-        clients = [server.connect([device]) for device in range(5)]
+        clients = [server.connect([device]) for device in range(2)]
         wait_until(lambda: server.count("staying") > 0, "the summary")
         (data / "continue").touch()
-        assert [client.exception(PATIENCE_S) for client in clients] == [None] * 5
+        assert [client.exception(PATIENCE_S) for client in clients] == [None] * 2
         summary = server.finish()
 
-    assert summary["final_model"]["missing"] == [0, 1, 2, 3, 4]
+    assert summary["final_model"]["missing"] == [0, 1]
     assert "sites" not in summary
 
 
@@ -230,10 +236,7 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
 
     monkeypatch.setattr(downloads, "fetch_dataset", breaking)
 
-    experiment = tables(data, rounds=2, devices={"count": 1})
-    del experiment["attack"]
-
-    summary = run_on_loopback(prepare(read_experiment(experiment)), tmp_path / "out")
+    summary = run_on_loopback(reporting(data, rounds=2), tmp_path / "out")
 
     assert offsets == [0, 100]
     assert summary["sites"]["rounds"] == 2
