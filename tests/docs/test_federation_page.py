@@ -69,8 +69,11 @@ def test_the_commands_train_on_shards(tmp_path: Path) -> None:
 
     run_script(block_with("sh", "examples/shards"), tmp_path)
 
+    summary = summary_in(example / "out/shards")
+    accuracy = summary["sites"]["metrics"]["accuracy"]
+    assert "warnings" not in summary
+    assert accuracy > 0.9
     # The page quotes the mean of three seeds, which differ by a few points.
-    accuracy = summary_in(example / "out/shards")["sites"]["metrics"]["accuracy"]
     assert accuracy == pytest.approx(0.92, abs=0.03)
 
 

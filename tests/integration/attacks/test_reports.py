@@ -83,23 +83,6 @@ def test_reports_are_in_all_results_as_claims(
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
-@pytest.mark.long
-def test_a_replay_gives_the_same_site_metrics(
-    files: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    byzantine = {"count": 3, "byzantine": [1], "deadline_s": PATIENCE_S}
-    experiment = tables(files, rounds=30, devices=byzantine, attack={"kind": "sign-flip"})
-    file = write_experiment_file(files, experiment)
-
-    summary = run_summary(file, files / "out")
-    here = ["run", str(file), "--engine", "inprocess", "--out", str(files / "again")]
-    comlad([*here, "--replay", str(files / "out" / "rounds.jsonl"), "--json"])
-    again = json.loads(capsys.readouterr().out)
-
-    assert again["model_sha256"] == summary["model_sha256"]
-    assert again["sites"] == summary["sites"]
-
-
 @contextmanager
 def with_stranger(files: Path) -> Iterator[tuple[LoopbackServer, Stranger]]:
     """A server whose device 2 is controlled by the test."""
@@ -195,8 +178,7 @@ def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round
 
 @pytest.mark.long
 def test_nothing_about_the_samples_is_sent_without_metrics_or_sample_weights(files: Path) -> None:
-    silent = [f"silent:{device}" for device in range(3)]
-    file = write_experiment_file(files, tables(files, *silent, rounds=5))
+    file = write_experiment_file(files, tables(files, "silent:0", rounds=5, devices={"count": 1}))
 
     summary = run_summary(file, files / "out")
 

@@ -93,14 +93,21 @@ class Example:
 
 
 def discover_examples() -> Iterator[Example]:
-    """All examples except the scripts that import PyTorch.
+    """All examples except repetitions and the scripts that import PyTorch.
 
     Such a script joins a run like any other, but starts slowly. test_examples.py runs it.
     """
+    seen = []
     for path in sorted(EXAMPLES.glob("*/*.toml")):
         example = Example.read(path)
         is_slow = {"script", "torch"} <= example.traits
-        if path.name != "pyproject.toml" and not is_slow:
+        if path.name == "pyproject.toml" or is_slow:
+            continue
+
+        # Some examples differ only in the tables that `small_tables` removes.
+        contents = path.parent, example.traits, example.small_tables() | {"name": ""}
+        if contents not in seen:
+            seen.append(contents)
             yield example
 
 

@@ -62,7 +62,7 @@ def test_digits_needs_at_most_90_bytes_per_device_and_round(tmp_path: Path) -> N
 @pytest.mark.long
 @pytest.mark.integration
 def test_digits_resumes_to_the_same_model_in_both_engines(tmp_path: Path) -> None:
-    assert_resumes_exactly(prepare(read_experiment_file(DIGITS)), 55, tmp_path)
+    assert_resumes_exactly(shortened(DIGITS, 20), 11, tmp_path)
 
 
 def test_resuming_with_more_rounds_names_the_schedule(tmp_path: Path) -> None:

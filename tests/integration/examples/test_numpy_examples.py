@@ -66,21 +66,12 @@ def test_an_example_that_needs_the_global_model_refuses_overlap(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = enter_example(name, tmp_path, monkeypatch)
+    options = ["--set=devices.overlap=true", "--set=devices.count=1", "--set=devices.quorum=1"]
 
-    done = run_comlad("run", "experiment.toml", "--engine=inprocess", "--set=devices.overlap=true")
+    done = run_comlad("run", "experiment.toml", "--engine=inprocess", *options)
 
     assert done.returncode == 1
     assert script["NEEDS_GLOBAL_MODEL"] in done.stderr
-
-
-@pytest.mark.long
-def test_coding_on_shards_of_one_class_withstands_three_attackers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    script = enter_example("shards", tmp_path, monkeypatch)
-    subprocess.run([sys.executable, "write_shards.py"], check=True)
-
-    assert script["evaluate"](run())["accuracy"] > 0.9
 
 
 @pytest.mark.long

@@ -63,6 +63,7 @@ def test_the_server_fails_after_it_has_told_the_devices(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_figures")
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_a_study_has_the_numbers(tmp_path: Path, engine: str) -> None:
     study = {"name": "study", "seeds": 1, "engine": engine, "experiment": UNDECODABLE}
