@@ -91,11 +91,11 @@ async def start(
 
 
 async def run_captured(
-    *command: str, stderr: int = PIPE, **options: Any
+    program: str, *arguments: str, stderr: int = PIPE, **options: Any
 ) -> CompletedProcess[bytes]:
     """Run a command to its end, and capture its output. If cancelled, kill its process group."""
     process = await asyncio.create_subprocess_exec(
-        *command, stdin=DEVNULL, stdout=PIPE, stderr=stderr, **OWN_GROUP, **options
+        program, *arguments, stdin=DEVNULL, stdout=PIPE, stderr=stderr, **OWN_GROUP, **options
     )
     try:
         output, errors = await process.communicate()
@@ -103,7 +103,7 @@ async def run_captured(
         if process.returncode is None:
             kill_group(process.pid)  # `wait` would also wait for its children
         status = await process.wait()
-    return CompletedProcess(command, status, output, errors)
+    return CompletedProcess([program, *arguments], status, output, errors)
 
 
 async def wait_for_failure(
