@@ -78,7 +78,18 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
     "evaluate": SCRIPTED | {"problem": {"kind": "script", "evaluate": "moved_parts.py:evaluate"}},
 }
 EXTERNAL = ATTACKED | {"attack": {"command": [sys.executable, "attacker.py"]}}
-NETWORKED = [name for name in (*EXPERIMENTS, "external") if name != "trace"]  # it needs namespaces
+# Networked runs are slow, so each has several kinds of files. A trace would need namespaces.
+NETWORKED: dict[str, dict[str, Any]] = {
+    "start": EXPERIMENTS["start"],
+    "data, test and validation": {
+        "problem": TABLE | {"test": "data/test.npz", "validation": "data/validation.npz"},
+        "aggregator": {"kind": "validated-weights"},
+        "evaluation": {"minimize": "loss"},
+    },
+    "plugin and external": EXTERNAL | EXPERIMENTS["plugin"],
+    "script and evaluate": EXPERIMENTS["evaluate"],
+    "initial": EXPERIMENTS["initial"],
+}
 
 
 @pytest.fixture(autouse=True)
@@ -90,6 +101,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(sys, "path", list(sys.path))
     write_samples("data/table.npz", seed=0)
     write_samples("data/test.npz", seed=1)
+    write_samples("data/validation.npz", seed=3)
     np.save("start-0.npy", np.linspace(0, 1, 6))
     comlad.save_initial({"weight": np.zeros(2)}, "initial.safetensors")
     Path("moved_parts.py").write_text(PLUGINS)
@@ -146,7 +158,7 @@ def test_a_run_resumes_and_replays_after_a_move(
 def test_a_networked_run_outside_the_project_resumes(
     name: str, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = write_experiment(EXPERIMENTS.get(name, EXTERNAL))
+    file = write_experiment(NETWORKED[name])
     out = project.parent / "out"
     comlad.run(file, {"rounds": 2}, engine="processes", out=out)
 

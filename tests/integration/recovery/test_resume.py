@@ -158,16 +158,19 @@ def test_devices_return_to_a_checkpoint_many_rounds_ago(tmp_path: Path) -> None:
     assert "lost_states" not in summary
 
 
+# Each kind of state occurs once: that of an aggregator, an attack, an estimator and an optimizer.
 TRIALS: dict[str, dict[str, Any]] = {
-    "Com-LAD": {},
-    "centered clipping": {"aggregator": {"kind": "centered-clipping"}},
+    "Com-LAD with centered clipping and mimic": {
+        "aggregator": {"kind": "centered-clipping"},
+        "attack": {"kind": "mimic"},
+    },
     "draco-cyclic": {
         "coding": {"kind": "draco-cyclic", "load": 7},
         "compressor": {"kind": "identity"},
         "aggregator": {"kind": "mean"},
     },
-    "replay": {"attack": {"kind": "replay", "delay": 3}},
-    "Byz-VR-DM21": {
+    "Byz-VR-DM21 and replay": {
+        "attack": {"kind": "replay", "delay": 3},
         "coding": {"kind": "cyclic", "tasks": "fixed"},
         "sampling": {"batch_size": 1},
         "estimator": {"kind": "byz-vr-dm21"},
@@ -179,14 +182,14 @@ TRIALS: dict[str, dict[str, Any]] = {
         "step": {"kind": "adam", "learning_rate": 0.01, "warmup": 50},
     },
     "Byz-DASHA-PAGE": {"sampling": {"batch_size": 1}, "estimator": {"kind": "byz-dasha-page"}},
-    "mimic": {"attack": {"kind": "mimic"}, "aggregator": {"kind": "centered-clipping"}},
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("changes", TRIALS.values(), ids=TRIALS)
 def test_a_server_can_be_killed_at_any_time(changes: dict[str, Any], tmp_path: Path) -> None:
-    summary = run_with_restarts(DIGITS | changes, tmp_path, [signal.SIGKILL] * 3, rounds=40)
+    # Each server writes a checkpoint after at most 15 rounds, and the second one has resumed.
+    summary = run_with_restarts(DIGITS | changes, tmp_path, [signal.SIGKILL] * 2, rounds=20)
 
     uninterrupted = run(prepared(DIGITS | changes, summary["rounds"]), tmp_path / "uninterrupted")
     assert summary["model_sha256"] == uninterrupted["model_sha256"]
