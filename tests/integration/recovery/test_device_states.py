@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import PATIENCE_S, devices, read_rounds, wait_until
+from support.cluster import PATIENCE_S, SAFE_DEADLINE_S, devices, read_rounds, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.parity import replay
 
@@ -42,7 +42,7 @@ def last_missing(server: LoopbackServer) -> Collection[int] | None:
 
 @pytest.mark.long
 def test_a_late_device_reverts_to_its_last_accepted_state(tmp_path: Path) -> None:
-    experiment = tables(quorum=5, deadline_s=0.3)
+    experiment = tables(quorum=5, deadline_s=SAFE_DEADLINE_S)
 
     with (
         loopback_server(experiment, tmp_path) as server,
