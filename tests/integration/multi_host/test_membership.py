@@ -117,17 +117,19 @@ def test_the_schedule_continues_with_the_new_members() -> None:
     [
         {"weights": "samples", "estimator": {"kind": "byz-dm21"}, "compressor": TOP_K},
         pytest.param(
-            {"devices": {"per_round": 4}, "downlink": {"bits": 8}}, marks=pytest.mark.long
+            {
+                "devices": {"per_round": 4, "byzantine": [2]},
+                "downlink": {"bits": 8},
+                "attack": {"kind": "sign-flip"},
+            },
+            marks=pytest.mark.long,
         ),
         pytest.param(
             {"devices": {"grace": 1.0}, "network": {"compute_s": 1.0, "compute_jitter": 0.9}},
             marks=pytest.mark.long,
         ),
-        pytest.param(
-            {"devices": {"byzantine": [2]}, "attack": {"kind": "sign-flip"}}, marks=pytest.mark.long
-        ),
     ],
-    ids=["stateful", "sampled", "stragglers", "attacked"],
+    ids=["stateful", "sampled and attacked", "stragglers"],
 )
 def test_a_replay_and_a_report_follow_the_changes(changes: dict[str, Any]) -> None:
     resume(prepared(3, FIVE, **changes))
