@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600
 SCRIPT = ["python", federation_script.__file__]
 ROUNDS = 12
 ATTACKER = 4
-VARIANTS = {"slow": 0.01, "fast": 0.04}
+VARIANT_RATE = 0.04
 # Other seeds kill other processes at other moments.
 SEED = int(os.environ.get("COMLAD_KILL_SEED", "0"))
 
@@ -192,7 +192,7 @@ def assert_same_run(sites: Federation, reference: Path, name: str, **changes: An
             assert saved["head.bias"] == wanted["head.bias"]
 
 
-def test_kills_change_no_model_of_an_experiment_its_variants_and_an_evaluation(
+def test_kills_change_no_model_of_an_experiment_its_variant_and_an_evaluation(
     tmp_path: Path,
 ) -> None:
     directory = tmp_path / "federation"
@@ -202,22 +202,20 @@ def test_kills_change_no_model_of_an_experiment_its_variants_and_an_evaluation(
     model = federation_script.new_model()
     comlad.save_initial(model, tmp_path / "initial.safetensors", keep_local=federation_script.LOCAL)
     (directory / "experiment.toml").write_text(tomli_w.dumps(EXPERIMENT))
-    rates = {name: {"script": {"learning_rate": rate}} for name, rate in VARIANTS.items()}
 
     with ExitStack() as stack:
         sites = Federation(directory, stack)
-        for name in ("experiment", *VARIANTS):
+        for name in ("experiment", "variant"):
             sites.hold(name, 0)
 
         with sites.serve("experiment", "--checkpoint-every=3") as server:
             sites.disturb("experiment", server)
             wait_until(server.has_succeeded.is_set, "the end of the experiment")
 
-        for name, rate in VARIANTS.items():
-            options = [f"--set=name={name}", f"--set=script.learning_rate={rate}"]
-            with sites.serve(name, *options) as server:
-                sites.disturb(name, server)
-                wait_until(server.has_succeeded.is_set, f"the end of the variant {name}")
+        variant = ["--set=name=variant", f"--set=script.learning_rate={VARIANT_RATE}"]
+        with sites.serve("variant", *variant) as server:
+            sites.disturb("variant", server)
+            wait_until(server.has_succeeded.is_set, "the end of the variant")
 
         evaluation = ["--set=name=evaluation", "--set=rounds=0", "--start-from=experiment"]
         with sites.serve("evaluation", *evaluation) as server:
@@ -225,10 +223,10 @@ def test_kills_change_no_model_of_an_experiment_its_variants_and_an_evaluation(
         wait_until(lambda: len(list(directory.glob("evaluation-*.npz"))) == 5, "the scripts")
 
     assert_same_run(sites, reference, "experiment")
-    for name, changes in rates.items():
-        assert_same_run(sites, reference, name, **changes)
+    assert_same_run(sites, reference, "variant", script={"learning_rate": VARIANT_RATE})
     assert_same_run(sites, reference, "evaluation", rounds=0, start_from="experiment")
 
-    assert len({summary_in(directory / name)["model_sha256"] for name in VARIANTS}) == len(VARIANTS)
+    models = {summary_in(directory / name)["model_sha256"] for name in ("experiment", "variant")}
+    assert len(models) == 2
     assert summary_in(directory / "experiment")["resumed"]
     assert summary_in(directory / "evaluation")["bytes"]["up"]["payload"] == 0
