@@ -130,20 +130,48 @@ def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad_cli.study.report.StudyReport.figure", Mock())
 
 
-@pytest.fixture
-def bed(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
-    """A laptop and three bare SSH hosts. Tests share the laptop's cache, but not the hosts'."""
-    from support.ssh_hosts import ssh_bed
+@pytest.fixture(scope="session")
+def ssh_caches(tmp_path_factory: pytest.TempPathFactory, worker_id: str) -> Path:
+    """The caches of a laptop and of a host after one run, in the subdirectories of these names."""
+    from support.ssh_runs import fill_caches
 
-    with ssh_bed(tmp_path / "bed", cache=tmp_path_factory.getbasetemp() / "laptop-cache") as bed:
+    base = tmp_path_factory.getbasetemp()
+    caches = (base if worker_id == "master" else base.parent) / "ssh-caches"
+    fill_caches(caches, scratch=tmp_path_factory.mktemp("first-run"))
+    return caches
+
+
+@pytest.fixture
+def one_host(tmp_path: Path, ssh_caches: Path) -> Iterator[Bed]:
+    """A laptop and an SSH host that has the software. Each further host costs 5 s per run."""
+    from support.ssh_runs import installed_bed
+
+    with installed_bed(tmp_path / "bed", ssh_caches, host_count=1) as bed:
         yield bed
 
 
 @pytest.fixture
-def four_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
-    """A `bed` with the hosts of the documentation's commands."""
-    from support.ssh_hosts import THREE_HOSTS, ssh_bed
+def two_hosts(tmp_path: Path, ssh_caches: Path) -> Iterator[Bed]:
+    """Like `one_host`, with host-a and host-b."""
+    from support.ssh_runs import installed_bed
 
-    cache = tmp_path_factory.getbasetemp() / "laptop-cache"
-    with ssh_bed(tmp_path / "bed", [*THREE_HOSTS, "host-d"], cache=cache) as bed:
+    with installed_bed(tmp_path / "bed", ssh_caches, host_count=2) as bed:
+        yield bed
+
+
+@pytest.fixture
+def bed(tmp_path: Path, ssh_caches: Path) -> Iterator[Bed]:
+    """Like `one_host`, with host-a to host-c."""
+    from support.ssh_runs import installed_bed
+
+    with installed_bed(tmp_path / "bed", ssh_caches, host_count=3) as bed:
+        yield bed
+
+
+@pytest.fixture
+def four_hosts(tmp_path: Path, ssh_caches: Path) -> Iterator[Bed]:
+    """Like `one_host`, with the hosts of the documentation's commands."""
+    from support.ssh_runs import installed_bed
+
+    with installed_bed(tmp_path / "bed", ssh_caches, host_count=4) as bed:
         yield bed

@@ -7,8 +7,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from subprocess import STDOUT, CompletedProcess
+from subprocess import STDOUT, CompletedProcess, check_call
+from tempfile import TemporaryDirectory
 from typing import Any
+
+from filelock import FileLock
 
 from support.cluster import (
     PATIENCE_S,
@@ -18,9 +21,9 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
-from support.ssh_hosts import Bed
+from support.ssh_hosts import Bed, ssh_bed
 
-# Each of three hosts gets two devices, and the run survives the loss of any one host.
+# On two or three hosts, the run survives the loss of any one host.
 SIX_DEVICES: dict[str, Any] = {
     "name": "six",
     "rounds": 10,
@@ -40,6 +43,35 @@ from comlad_cli.main import main
 {assignments}
 main()
 """
+
+
+def fill_caches(caches: Path, scratch: Path) -> None:
+    """Create the caches of a laptop and of a host after one run, unless a different worker has."""
+    caches.mkdir(exist_ok=True)
+    with FileLock(caches / "lock"):
+        if (caches / "host").exists():
+            return
+        with ssh_bed(scratch, ["host-a"], cache=caches / "laptop") as bed:
+            done = run_on_hosts(bed, SIX_DEVICES)
+            assert done.returncode == 0, done.stderr
+            (bed["host-a"].home / ".cache").rename(caches / "host")
+
+
+@contextmanager
+def installed_bed(directory: Path, caches: Path, *, host_count: int) -> Iterator[Bed]:
+    """A bed with host-a, host-b and so on, which have the software from `fill_caches`."""
+    names = [f"host-{letter}" for letter in "abcd"[:host_count]]
+    with (
+        TemporaryDirectory(dir="/tmp") as short_path,
+        ssh_bed(directory, names, cache=caches / "laptop") as bed,
+    ):
+        bed.laptop.environment["TMPDIR"] = short_path  # the launcher would avoid a long one
+        for host in bed.hosts:
+            cache = host.home / ".cache"
+            check_call(["cp", "--recursive", "--link", caches / "host", cache])
+            owner = str(host.home.stat().st_uid)
+            check_call(["find", cache, "-type", "d", "-exec", "chown", owner, "{}", "+"])
+        yield bed
 
 
 def run_on_hosts(

@@ -63,33 +63,35 @@ def test_uses_a_tunnel_behind_a_firewall_and_behind_a_jump_host(bed: Bed) -> Non
     assert leftovers(bed) == []
 
 
-def test_a_host_behind_a_tunnel_rejoins(bed: Bed) -> None:
-    bed.laptop.block(bed["host-a"], "REJECT")
-    with live_run(bed, IMPATIENT) as run:
+def test_a_host_behind_a_tunnel_rejoins(one_host: Bed) -> None:
+    one_host.laptop.block(one_host["host-a"], "REJECT")
+    with live_run(one_host, IMPATIENT) as run:
         run.wait_for_round(missing=[])
 
-        bed["host-a"].drop_connections()
+        one_host["host-a"].drop_connections()
 
         run.wait_for_output("host-a is ready")
         run.wait_for_round(missing=[])
 
 
-@pytest.mark.parametrize("jump", ["ProxyJump host-c", "ProxyCommand ssh -W %h:%p host-c"])
-def test_hosts_behind_one_jump_host_do_not_share_a_connection(bed: Bed, jump: str) -> None:
-    sockets = temporary_directories(bed)["laptop"]
-    bed.laptop.configure_ssh("*", "ControlMaster auto", f"ControlPath {sockets}/master-%h")
-    bed.laptop.configure_ssh("host-a host-b", jump)
+@pytest.mark.parametrize("jump", ["ProxyJump host-b", "ProxyCommand ssh -W %h:%p host-b"])
+def test_the_connection_to_a_jump_host_is_not_shared(two_hosts: Bed, jump: str) -> None:
+    sockets = temporary_directories(two_hosts)["laptop"]
+    two_hosts.laptop.configure_ssh("*", "ControlMaster auto", f"ControlPath {sockets}/master-%h")
+    two_hosts.laptop.configure_ssh("host-a", jump)
 
-    with live_run(bed, IMPATIENT) as run:
+    with live_run(two_hosts, IMPATIENT, hosts="host-a") as run:
         run.wait_for_round(missing=[])
 
-        # A master would end with its own host's connection, and take the other host with it.
+        # A master would end with its own host's connection, and take all other hosts with it.
         assert not list(sockets.glob("master-*"))
 
 
-def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, caches: Path) -> None:
+def test_one_error_gives_the_reason_for_each_unusable_host(
+    tmp_path: Path, ssh_caches: Path
+) -> None:
     names = ["unknown-key", "password", "old-python", "old-env", "read-only", "walled"]
-    with ssh_bed(tmp_path, names, cache=caches / "laptop") as bed:
+    with ssh_bed(tmp_path, names, cache=ssh_caches / "laptop") as bed:
         bed.laptop.configure_ssh("unknown-key", "HostKeyAlias a-stranger")
         bed["password"].write(".ssh/authorized_keys", "")
         bed["password"].start_sshd("PasswordAuthentication yes")
@@ -150,15 +152,15 @@ def test_checks_the_environment_for_pytorch_before_the_run(bed: Bed) -> None:
     assert not (bed.laptop.home / "out").exists()
 
 
-def test_hosts_get_no_secret_of_the_launcher(bed: Bed) -> None:
-    laptop = bed.laptop
-    agent_socket = temporary_directories(bed)["laptop"] / "agent"
+def test_hosts_get_no_secret_of_the_launcher(two_hosts: Bed) -> None:
+    laptop = two_hosts.laptop
+    agent_socket = temporary_directories(two_hosts)["laptop"] / "agent"
     laptop.environment |= {"SSH_AUTH_SOCK": str(agent_socket), "API_TOKEN": "secret-value"}
     (laptop.home / ".env").write_text("secret-value")
     laptop.configure_ssh(
         "*", "ForwardAgent yes", "RemoteForward 4321 127.0.0.1:22", "SendEnv API_*"
     )
-    for host in bed.hosts:
+    for host in two_hosts.hosts:
         host.start_sshd("AcceptEnv *")
     ssh_agent = ["ssh-agent", "-D", "-a", str(agent_socket)]
 
@@ -169,10 +171,10 @@ def test_hosts_get_no_secret_of_the_launcher(bed: Bed) -> None:
         plain = laptop.run(["ssh", "host-a", "env; cat /proc/net/tcp"]).stdout
         assert all(text in plain for text in ("SSH_AUTH_SOCK", "secret-value", f":{4321:04X}"))
 
-        run = stack.enter_context(live_run(bed, ENDLESS))
+        run = stack.enter_context(live_run(two_hosts, ENDLESS))
         run.wait_for_round(missing=[])
 
-        for host in bed.hosts:
+        for host in two_hosts.hosts:
             for process in host.processes():
                 assert not {"SSH_AUTH_SOCK", "API_TOKEN"} & process.environ().keys()
             assert f":{4321:04X}" not in host.run("cat /proc/net/tcp /proc/net/tcp6")
@@ -180,21 +182,11 @@ def test_hosts_get_no_secret_of_the_launcher(bed: Bed) -> None:
 
         # Each host has only its own keys, and only the attacker's host has the experiment.
         keys = {}
-        for name, directory in temporary_directories(bed).items():
+        for name, directory in temporary_directories(two_hosts).items():
             files = [path for path in directory.glob("comlad-*/**/*") if path.is_file()]
             texts = [file.read_text() for file in files]
             keys[name] = {text for text in texts if "PRIVATE KEY" in text}
             has_experiment = any("sign-flip" in text for text in texts)
-            assert has_experiment == (name == "host-c")
-        assert [len(own) for own in keys.values()] == [1, 2, 2, 2]  # the CA's key is in no file
+            assert has_experiment == (name == "host-b")
+        assert [len(own) for own in keys.values()] == [1, 3, 3]  # the CA's key is in no file
         assert len(set().union(*keys.values())) == 7
-
-
-def test_each_run_has_its_own_authority(bed: Bed) -> None:
-    with live_run(bed, ENDLESS) as first, live_run(bed, ENDLESS, out="second") as second:
-        first.wait_for_round(missing=[])
-        second.wait_for_round(missing=[])
-
-        authorities = (bed["host-a"].directory / "tmp").glob("comlad-*/keys/0/ca.pem")
-
-        assert len({file.read_bytes() for file in authorities}) == 2

@@ -1,4 +1,4 @@
-"""`run`, `bandwidth` and `study` with `--hosts`, on three bare hosts with a real sshd."""
+"""`run`, `bandwidth` and `study` with `--hosts`, on hosts with a real sshd."""
 
 import json
 import os
@@ -11,6 +11,7 @@ import pytest
 from support.cluster import SMALL, run_summary, summary_in, write_experiment_file
 from support.example_copies import EXAMPLES, copy_examples, run_script
 from support.ssh_hosts import Bed, ssh_bed
+from support.ssh_runs import installed_bed
 from support.study_samples import written
 from support.summaries import purpose_bytes, total_bytes
 
@@ -27,12 +28,16 @@ ATTACKS = """
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
-    """A bed whose hosts already have the software of honest devices."""
-    directory = tmp_path_factory.mktemp("installed")
-    with ssh_bed(directory, cache=tmp_path_factory.getbasetemp() / "laptop-cache") as bed:
-        file = write_experiment_file(directory, TINY)
-        comlad_json(bed, "run", file, "--hosts", bed.names)
+def installed(tmp_path_factory: pytest.TempPathFactory, ssh_caches: Path) -> Iterator[Bed]:
+    """Two hosts that already have the software."""
+    with installed_bed(tmp_path_factory.mktemp("installed"), ssh_caches, host_count=2) as bed:
+        yield bed
+
+
+@pytest.fixture
+def bare(tmp_path: Path, ssh_caches: Path) -> Iterator[Bed]:
+    """Two hosts that have only Python."""
+    with ssh_bed(tmp_path / "bed", ["host-a", "host-b"], cache=ssh_caches / "laptop") as bed:
         yield bed
 
 
@@ -44,7 +49,7 @@ def comlad_json(bed: Bed, *arguments: object, **options: Any) -> Any:
 
 
 def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
-    bed: Bed, tmp_path: Path
+    bare: Bed, tmp_path: Path
 ) -> None:
     file = EXAMPLES / "digits/digits.toml"
     expected = run_summary(file, tmp_path / "simulated", "--engine=inprocess", "--set=rounds=10")
@@ -52,39 +57,29 @@ def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
     received = []
     counted = []
     for out in ("first", "second"):
-        with bed.laptop.capture("tcp port 22") as ssh:
-            arguments = ["--hosts", bed.names, "--set=rounds=10", "--out", tmp_path / out]
-            summary = comlad_json(bed, "run", file, *arguments)
-        received.append(ssh.tcp_bytes(sender=bed.laptop))
+        with bare.laptop.capture("tcp port 22") as ssh:
+            arguments = ["--hosts", bare.names, "--set=rounds=10", "--out", tmp_path / out]
+            summary = comlad_json(bare, "run", file, *arguments)
+        received.append(ssh.tcp_bytes(sender=bare.laptop))
         counted.append(sum(host["uploaded"]["setup"] for host in summary["hosts"]))
 
         assert purpose_bytes(summary, "setup")["down"]["tcp"] > counted[-1]
         assert summary["model_sha256"] == expected["model_sha256"]
         assert summary["faults"]["missing"] == 0
-        assert [host["name"] for host in summary["hosts"]] == ["host-a", "host-b", "host-c"]
-        assert not any(host.processes() for host in bed.hosts)
+        assert [host["name"] for host in summary["hosts"]] == ["host-a", "host-b"]
+        assert not any(host.processes() for host in bare.hosts)
 
     # numpy alone has over 10 MB, and comlad's own code over 500 kB.
-    assert received[0] > 3 * 10_000_000
-    assert received[1] < 3 * 100_000
+    assert received[0] > 2 * 10_000_000
+    assert received[1] < 2 * 100_000
     # Only the capture has SSH's own overhead, which is small for a large upload.
     assert counted[0] == pytest.approx(received[0], rel=0.02)
     assert counted[1] < received[1]
 
 
-def test_the_low_bandwidth_preset_gives_the_in_process_model(
+def test_bandwidth_agrees_with_a_packet_capture_and_gives_the_in_process_model(
     installed: Bed, tmp_path: Path
 ) -> None:
-    file = EXAMPLES / "digits/low-bandwidth.toml"
-    expected = run_summary(file, tmp_path / "simulated", "--engine=inprocess")
-
-    options = ["--hosts", installed.names, "--out", tmp_path / "out"]
-    summary = comlad_json(installed, "run", file, *options)
-
-    assert summary["model_sha256"] == expected["model_sha256"]
-
-
-def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) -> None:
     # With only about 100 kB in each direction, an uncounted handshake would exceed the tolerance.
     file = EXAMPLES / "digits/low-bandwidth.toml"
     laptop = installed.laptop
@@ -111,10 +106,14 @@ def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) 
     assert run["labels"]["link"] == "the hosts"
     assert run["tunneled_hosts"] == []
 
+    same_rounds = f"--set=rounds={summary['rounds']}"
+    simulated = run_summary(file, tmp_path / "simulated", "--engine=inprocess", same_rounds)
+    assert summary["model_sha256"] == simulated["model_sha256"]
+
 
 def test_bandwidth_measures_again_and_marks_a_tunnel(installed: Bed, tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, TINY)
-    command = ["bandwidth", file, "--hosts", installed.names, "--out", tmp_path / "out"]
+    command = ["bandwidth", file, "--hosts", "host-b", "--out", tmp_path / "out"]
 
     direct = installed.laptop.comlad(*command)
     with installed.laptop.blocking(installed["host-b"], "REJECT"):
@@ -130,7 +129,7 @@ def test_a_study_varies_the_attack(installed: Bed, tmp_path: Path) -> None:
     out = tmp_path / "out"
     simulated = comlad_json(installed, "study", file, "--jobs=1", "--out", tmp_path / "simulated")
 
-    done = installed.laptop.comlad("study", file, "--hosts", installed.names, "--out", out)
+    done = installed.laptop.comlad("study", file, "--hosts", "host-a", "--out", out)
 
     assert done.returncode == 0, done.stderr
     runs = json.loads((out / "results.json").read_text())["runs"]
@@ -141,14 +140,18 @@ def test_a_study_varies_the_attack(installed: Bed, tmp_path: Path) -> None:
     assert len(list(out.glob("runs/*/logs/host-a.log"))) == 3
 
 
-def test_a_missing_package_index_is_an_error_about_this_machine(bed: Bed, tmp_path: Path) -> None:
-    bed.laptop.environment |= {
+def test_a_missing_package_index_is_an_error_about_this_machine(
+    one_host: Bed, tmp_path: Path
+) -> None:
+    one_host.laptop.environment |= {
         "XDG_CACHE_HOME": str(tmp_path / "empty-cache"),
         "UV_CONFIG_FILE": os.devnull,
         "UV_HTTP_RETRIES": "0",
     }
 
-    done = bed.laptop.comlad("run", write_experiment_file(tmp_path, SMALL), "--hosts", bed.names)
+    done = one_host.laptop.comlad(
+        "run", write_experiment_file(tmp_path, SMALL), "--hosts", one_host.names
+    )
 
     assert done.returncode == 2
     assert "this machine cannot download" in done.stderr
