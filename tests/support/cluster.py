@@ -23,6 +23,8 @@ Process = subprocess.Popen[str] | Fork
 
 # Timeout of every wait in a test; far longer than any wait takes.
 PATIENCE_S = 60.0
+# Timeout of the start of a whole cluster, which needs a minute on an overloaded machine.
+START_S = 5 * PATIENCE_S
 # A deadline that a test waits out. An honest device meets it even on a heavily loaded machine.
 SAFE_DEADLINE_S = 3.0
 
@@ -97,9 +99,9 @@ def free_address() -> str:
             return f"127.0.0.1:{port}"
 
 
-def wait_until(condition: Callable[[], bool], what: str) -> None:
+def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = PATIENCE_S) -> None:
     """Poll a condition until it holds; `what` names it in the error."""
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < end, f"timeout while waiting for {what}"
         time.sleep(0.01)
@@ -109,7 +111,8 @@ def wait_for_count(count: Callable[[], int], target: int, what: str) -> None:
     """Poll a growing count until it reaches the target; fail only if it stops growing."""
     highest = count()
     while highest < target:
-        wait_until(lambda: count() > highest, f"{what} {highest + 1}")  # noqa: B023 (called at once)
+        timeout_s = START_S if highest == 0 else PATIENCE_S
+        wait_until(lambda: count() > highest, f"{what} {highest + 1}", timeout_s)  # noqa: B023 (called at once)
         highest = max(highest + 1, count())
 
 
@@ -142,7 +145,9 @@ class Server:
         self.out = directory / "out"
         self._log = directory / "server.log"
         self._events = directory / "server.jsonl"
-        wait_until(lambda: self.process.poll() is not None or bool(self.events()), "its address")
+        wait_until(
+            lambda: self.process.poll() is not None or bool(self.events()), "its address", START_S
+        )
         self.address: str = self.events()[0]["address"] if self.events() else ""
 
     def finish(self) -> dict[str, Any]:

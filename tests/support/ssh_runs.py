@@ -16,6 +16,7 @@ from filelock import FileLock
 from support.cluster import (
     PATIENCE_S,
     SAFE_DEADLINE_S,
+    START_S,
     Process,
     run_summary,
     wait_until,
@@ -129,7 +130,8 @@ class LiveRun:
                 return False
             return bool(latest.get("missing", []) == missing)
 
-        wait_until(has_happened, f"a round without devices {missing}")
+        timeout_s = START_S if earlier is None else PATIENCE_S
+        wait_until(has_happened, f"a round without devices {missing}", timeout_s)
 
     def wait_for_output(self, text: str) -> None:
         wait_until(lambda: text in self.output, f"{text!r} in {self.console}")
