@@ -234,9 +234,9 @@ def test_a_restarted_device_gets_the_best_model_from_a_restarted_server(
         killed = site(server.address, SITES, "saved")
         server.run(killed).result(PATIENCE_S)
         server.finish()
-    assert killed.options.final is not None
+    assert killed.process.options.final is not None
     with raises("unavailable", "--save"):
-        killed.options.final.check_saved()
+        killed.process.options.final.check_saved()
 
     with loopback_server(prepared, tmp_path / "other") as other, raises("exists", "--save"):
         other.run(site(other.address, SITES, "saved")).result(PATIENCE_S)
@@ -257,7 +257,7 @@ def test_a_device_that_keeps_running_completes_the_directory_of_its_killed_prede
     def take_part(**options: Any) -> None:
         with loopback_server(prepared, tmp_path, **options) as server:
             final = FinalModelRequest(Path("saved"), is_per_run=True)
-            reporter = site(server.address, SITES, None).options
+            reporter = site(server.address, SITES, None).process.options
             server.run(Client(replace(reporter, final=final))).result(PATIENCE_S)
             server.finish()
 
