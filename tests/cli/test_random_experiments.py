@@ -28,6 +28,17 @@ from comlad_server.records.reader import RunReader
 
 Summary = Mapping[str, Any]
 
+# These experiments add every key and kind that runs in the first 250 but not in the first 70.
+RARE_EXPERIMENTS = [74, 75, 82, 87, 111, 112, 114, 118, 119, 121, 126, 149, 151, 179, 194, 216, 230]
+GRPC_EXPERIMENTS = [
+    1000,  # an attack on the messages
+    1001,  # audits with sample weights, after a warm start
+    1004,  # audits with an attacker and coding
+    1007,  # audits with partial participation
+    1008,  # a quorum and a downlink
+    1009,  # a preset with local steps
+]
+
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
@@ -36,15 +47,13 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "number", [*range(10), *(pytest.param(i, marks=pytest.mark.long) for i in range(10, 250))]
-)
+@pytest.mark.parametrize("number", [*range(70), *RARE_EXPERIMENTS])
 def test_holds_in_one_process(number: int, home: Path, caplog: pytest.LogCaptureFixture) -> None:
     check(number, home, caplog)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("number", range(1000, 1012))
+@pytest.mark.parametrize("number", GRPC_EXPERIMENTS)
 def test_holds_over_grpc(number: int, home: Path, caplog: pytest.LogCaptureFixture) -> None:
     check(number, home, caplog, over_grpc=True)
 
