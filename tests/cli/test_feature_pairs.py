@@ -1,4 +1,7 @@
-"""Every pair of features either runs or is refused. `make same-results` compares their results."""
+"""Every pair of features either runs or is refused. `make same-results` compares their results.
+
+test_recorded_runs.py runs each feature alone.
+"""
 
 from pathlib import Path
 
@@ -9,6 +12,7 @@ from support.tools.recorded_runs import Result, run, with_features, write_inputs
 
 pytestmark = pytest.mark.long
 
+ROUNDS = 4  # the latest event, the absence of a Byzantine device, is in the third round
 # The quorum needs all nine devices, but one never sends a valid reply, so no round makes a step.
 CANNOT_TRAIN = ("rejected-replies", "skipped-rounds")
 
@@ -19,10 +23,9 @@ def test_runs_or_is_refused_with_every_earlier_feature(
 ) -> None:
     write_inputs(tmp_path)
     monkeypatch.chdir(tmp_path)
-    assert isinstance(run(with_features(feature)), Result)
 
     for pair in (pair for pair in pairs() if pair[1] == feature):
-        result = run(with_features(*pair))
+        result = run(with_features(*pair) | {"rounds": ROUNDS})
 
         if pair == CANNOT_TRAIN:
             assert result == "failed"
