@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import summary_in
 from support.document_text import read_page
 from support.expected_errors import raises
+from support.loopback import run_on_loopback
 from support.notices import codes
 from support.paths import ROOT
 
@@ -18,6 +18,7 @@ from comlad.experiment.toml_tables import read_experiment, write_experiment
 from comlad_cli.commands.demo import demo
 from comlad_cli.main import main
 from comlad_cli.study.file import read_study, study_file
+from comlad_server.setup.prepare import prepare
 
 PNG = b"\x89PNG"
 DIGITS = ROOT / "examples" / "digits"
@@ -136,14 +137,17 @@ def test_compares_seven_methods(
 @pytest.mark.integration
 def test_identical_runs_report_the_same_influence(tmp_path: Path) -> None:
     """Every run measures its first 20 rounds, so only later rounds could be sampled."""
+    variants = read_study(study_file("demo")).variants()
+    tables = {str(variant): variant.tables for variant in variants}
+    prepared = prepare(read_experiment(tables[COM_LAD] | {"rounds": 40}))
+
     influences = []
     for out in (tmp_path / "first", tmp_path / "second"):
-        demo(out, rounds=40, seed=0, as_json=True, dashboard=False)
-        tables = {run.name: summary_in(run)["site_table"] for run in out.glob("runs/*/")}
-        influences.append({name: [row["influence"] for row in tables[name]] for name in tables})
+        summary = run_on_loopback(prepared, out, per_process=10)
+        influences.append([row["influence"] for row in summary["site_table"]])
 
-    assert len(influences[0]) == len(METHODS)
     assert influences[0] == influences[1]
+    assert all(tables[method]["evaluation"] == tables[COM_LAD]["evaluation"] for method in METHODS)
 
 
 @pytest.mark.parametrize(
