@@ -88,30 +88,37 @@ def scheduled(**schedule: Any) -> dict[str, Any]:
     return {"attack": {"kind": "sign-flip", "schedule": schedule}}
 
 
-@pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
+# The changes to the experiment, and whether they leave its attack idle.
+ATTACK_CASES: dict[str, tuple[dict[str, Any], bool]] = {
+    "not sampled": (SAMPLED | scheduled(rounds=[1]), True),
+    "sampled": (SAMPLED | scheduled(rounds=[3]), False),
+    "after the last round": (scheduled(first=4), True),
+    "never drawn": (scheduled(probability=1e-9), True),
+    "after an early stop": (STOPS_EARLY | scheduled(first=3), True),
+    "strike after a stop": (STOPS_EARLY | {"attack": {"kind": "strike"}}, True),
+    "strike": ({"attack": {"kind": "strike"}}, False),
+    "strike after the schedule": ({"attack": EARLY_DISGUISE}, True),
+    "strike missed": (MISSES_LAST_ROUND | {"attack": {"kind": "strike"}}, True),
+    "banned before the strike": (AUDITED | {"attack": {"kind": "strike"}}, False),
+    "harmless factor": ({"attack": {"kind": "sign-flip", "factor": 1}}, True),
+    "control": ({"devices": {"byzantine": 0}}, False),
+    "evaluation": ({"rounds": 0}, False),
+}
+# Processes start slowly, so they run one case each of a schedule, a strike, a ban and an update.
+NETWORKED_CASES = ["sampled", "strike after a stop", "banned before the strike", "harmless factor"]
+
+
 @pytest.mark.parametrize(
-    ("changes", "is_idle"),
+    ("name", "engine"),
     [
-        pytest.param(SAMPLED | scheduled(rounds=[1]), True, id="not sampled"),
-        pytest.param(SAMPLED | scheduled(rounds=[3]), False, id="sampled"),
-        pytest.param(scheduled(first=4), True, id="after the last round"),
-        pytest.param(scheduled(probability=1e-9), True, id="never drawn"),
-        pytest.param(STOPS_EARLY | scheduled(first=3), True, id="after an early stop"),
-        pytest.param(STOPS_EARLY | {"attack": {"kind": "strike"}}, True, id="strike after a stop"),
-        pytest.param({"attack": {"kind": "strike"}}, False, id="strike"),
-        pytest.param({"attack": EARLY_DISGUISE}, True, id="strike after the schedule"),
-        pytest.param(MISSES_LAST_ROUND | {"attack": {"kind": "strike"}}, True, id="strike missed"),
-        pytest.param(
-            AUDITED | {"attack": {"kind": "strike"}}, False, id="banned before the strike"
-        ),
-        pytest.param({"attack": {"kind": "sign-flip", "factor": 1}}, True, id="harmless factor"),
-        pytest.param({"devices": {"byzantine": 0}}, False, id="control"),
-        pytest.param({"rounds": 0}, False, id="evaluation"),
+        *((name, "inprocess") for name in ATTACK_CASES),
+        *(pytest.param(name, "processes", marks=pytest.mark.long) for name in NETWORKED_CASES),
     ],
 )
 def test_a_run_without_a_malicious_update_says_so_in_its_cell(
-    changes: dict[str, Any], is_idle: bool, engine: str, tmp_path: Path
+    name: str, engine: str, tmp_path: Path
 ) -> None:
+    changes, is_idle = ATTACK_CASES[name]
     axis = {"x": {"row": changes}}
     study = read_study({"seeds": 1, "engine": engine, "experiment": EXPERIMENT, "axis": axis})
 

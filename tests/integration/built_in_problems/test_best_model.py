@@ -46,6 +46,15 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "sparseloco": {"preset": {"kind": "sparseloco", "bits_per_parameter": 3, "bits": 4}},
     "robust-fine-tuning": {"preset": FINE_TUNING},
 }
+# Scripts start slowly, so they run only one preset for each way in which their model changes.
+SCRIPT_PRESETS = (
+    "com-lad",  # it is replaced by the server's model
+    "fedavg",  # with the settings above, it arrives rounded
+    "robust-fine-tuning",  # it follows a compressed downlink
+    "streaming-diloco",  # it overlaps with the update in transit
+    "sparseloco",  # it keeps the compression error
+    "validated-fedavg",  # the server passes it to a function of the script
+)
 SITES = (0, 1)
 
 
@@ -80,7 +89,7 @@ def site_error(model: Any) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("preset", SETTINGS)
+@pytest.mark.parametrize("preset", SCRIPT_PRESETS)
 def test_scripts_score_the_saved_models_even_after_a_resume(preset: str) -> None:
     evaluation = {"minimize": "site_peaked", "every": 2}
     experiment = with_scripts(evaluation=evaluation, **SETTINGS[preset])
