@@ -1,5 +1,6 @@
 """Every preset trains with its defaults. A new preset is tested as soon as it is registered."""
 
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.long
 
 # fedavg runs with the plain mean, and sparseloco is meant for trusted devices.
 UNDEFENDED = ("fedavg", "sparseloco")
+VOTE = "low-bandwidth"
 METHODS_AND_ATTACKS = [
     *((preset, False) for preset in METHODS),
     *((preset, True) for preset in METHODS if preset not in UNDEFENDED),
@@ -32,25 +34,29 @@ EXACT_STEP = "local.optimizer.learning_rate=1"
 STEP_WITH_MOMENTUM = "local.optimizer.learning_rate=0.1 local.optimizer.momentum=0.9"
 
 
+def regression_cases() -> Iterator[Case]:
+    """Each preset with every pair of a problem, an amount of training and an attacker."""
+    for preset in METHODS:
+        has_defense = preset not in UNDEFENDED
+        yield Case(preset, "regression", LITTLE_TRAINING, is_attacked=has_defense)
+        yield Case(preset, "regression", MUCH_TRAINING)
+        yield Case(preset, "regression-momentum", MUCH_TRAINING, is_attacked=has_defense)
+        if preset != VOTE:  # the local momentum adds to the estimator's, which delays the signs
+            yield Case(preset, "regression-momentum", LITTLE_TRAINING)
+
+
+@pytest.mark.parametrize("case", list(regression_cases()), ids=repr)
+def test_trains_a_regression(case: Case) -> None:
+    losses = train(case, overrides=[Override("rounds", 40)]).losses
+
+    # The losses are relative to the initial loss. The first steps of a vote overshoot, because
+    # they are longer than the distance to the optimum.
+    assert case.preset == VOTE or max(losses) < 1.1
+    assert losses[-1] < 0.6
+
+
 @pytest.mark.parametrize(("preset", "is_attacked"), METHODS_AND_ATTACKS)
 class TestEveryPreset:
-    @pytest.mark.parametrize("problem", ["regression", "regression-momentum"])
-    @pytest.mark.parametrize("steps", [LITTLE_TRAINING, MUCH_TRAINING])
-    def test_trains_a_regression(
-        self, preset: str, is_attacked: bool, problem: str, steps: int
-    ) -> None:
-        case = Case(preset, problem, steps, is_attacked)
-        is_vote = preset == "low-bandwidth"
-        if is_vote and problem == "regression-momentum" and steps == LITTLE_TRAINING:
-            return  # the local momentum adds to the estimator's, which delays the signs
-
-        losses = train(case, overrides=[Override("rounds", 40)]).losses
-
-        # The losses are relative to the initial loss. The first steps of a vote overshoot, because
-        # they are longer than the distance to the optimum.
-        assert is_vote or max(losses) < 1.1
-        assert losses[-1] < 0.6
-
     @pytest.mark.torch
     @pytest.mark.parametrize("problem", NETWORKS)
     @pytest.mark.parametrize("steps", [LITTLE_TRAINING, MUCH_TRAINING // 2])

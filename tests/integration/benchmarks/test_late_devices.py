@@ -7,9 +7,10 @@ from benchmarks import late_devices
 
 @pytest.mark.long
 @pytest.mark.integration
-def test_counts_the_rounds_of_the_first_device() -> None:
-    tables = {"rounds": 2, "preset": "com-lad"}
-    scenario = late_devices.Scenario("quick", tables, dict.fromkeys(range(10), 0.0))
+def test_counts_the_rounds_of_the_first_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(late_devices, "_DEVICES", 3)
+    tables = {"rounds": 2, "preset": "com-lad", "devices": {"count": 3, "tolerate": 1}}
+    scenario = late_devices.Scenario("quick", tables, dict.fromkeys(range(3), 0.0))
 
     outcome = late_devices.run(scenario)
 

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.integration]
 BASE = Condition(Model(parameters=300_000, rounds=4, keep=0.9), tls=False)
 # The interface's counters alone are at least 2.5% too low in each of these conditions.
 CONDITIONS = {
-    "offload with IPv6": replace(BASE, offload=True, ipv6=True, mtu=1280),
+    "offload with IPv6 and TLS": replace(BASE, tls=True, offload=True, ipv6=True, mtu=1280),
     "offload with virtio": replace(BASE, offload=True, virtio=True),
     "loss": replace(BASE, loss=0.03),
 }
@@ -45,9 +45,10 @@ def test_writes_the_table_of_the_report(tmp_path: Path, monkeypatch: pytest.Monk
     before = packet_capture._REPORT.read_text("utf-8")
     report = tmp_path / "report.md"
     report.write_text(before, "utf-8")
-    condition = replace(BASE, tls=True, offload=True, mtu=576)
+    errors = {("tcp", "up"): 0.001, ("tcp", "down"): -0.002, ("link", "up"): 0, ("link", "down"): 1}
+    monkeypatch.setattr(packet_capture, "measure", {BASE: errors}.get)
     monkeypatch.setattr(packet_capture, "_REPORT", report)
-    monkeypatch.setattr(packet_capture, "CONDITIONS", {"Trial": condition})
+    monkeypatch.setattr(packet_capture, "CONDITIONS", {"Trial": BASE})
     monkeypatch.setattr(sys, "argv", ["packet_capture"])
 
     packet_capture.main()
@@ -55,7 +56,7 @@ def test_writes_the_table_of_the_report(tmp_path: Path, monkeypatch: pytest.Monk
     after = report.read_text("utf-8")
     (row,) = (line for line in after.splitlines() if line.startswith("| Trial"))
     percentages = [float(cell) for cell in row.split("|")[2:-1]]
-    assert percentages == pytest.approx([0, 0, 0, 0], abs=1)
+    assert percentages == [0.1, -0.2, 0, 100]
     assert "| Plaintext" in before
     assert "| Plaintext" not in after
     assert after.count("\n## ") == before.count("\n## ")

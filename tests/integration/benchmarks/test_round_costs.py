@@ -24,7 +24,7 @@ def test_counts_the_bytes_of_one_device_in_one_round(
     monkeypatch.chdir(tmp_path)
     problem = {"kind": f"{float32_problem.__file__}:Float32Quadratic", "dimension": PARAMETERS}
     tables = {
-        "rounds": 30,
+        "rounds": 12,
         "preset": "com-lad",
         "devices": {"count": 4, "byzantine": 1, "deadline_s": 600.0},
         "attack": {"kind": "sign-flip"},

@@ -31,7 +31,7 @@ def test_a_server_needs_no_more_memory_after_more_rounds() -> None:
             super().observe(event)
             memory[self.closed] = self.memory
 
-    run(_TABLES, per_process=5, server=Server(), options=_OPTIONS)
+    run(_TABLES, per_process=16, server=Server(), options=_OPTIONS)
 
     early, late = (memory[max(n for n in memory if n <= limit)] for limit in (200, 600))
     # The messages of a round have 6 kB: 2.4 MB if those of 400 rounds were kept.
