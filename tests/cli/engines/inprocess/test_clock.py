@@ -386,7 +386,11 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
 
 
 @pytest.mark.long
-def test_ends_a_run_whose_devices_are_never_present_for_long_enough() -> None:
+def test_ends_a_run_whose_devices_are_never_present_for_long_enough(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("comlad_cli.engines.inprocess.clock._MAX_ABSENCE_CHANGES", 100)
+
     with pytest.raises(RoundError, match="too few devices are ever present for long enough"):
         run("network={compute_s=20, absences=[{from_s=5, for_s=1, every_s=10}]}")
 

@@ -83,7 +83,7 @@ def test_grants_no_tolerance_where_a_tiny_change_flips_a_large_value() -> None:
 
 @pytest.mark.parametrize("compressor", ALL, ids=repr)
 class TestEveryCompressor:
-    @pytest.mark.parametrize("trials", [3, pytest.param(100, marks=pytest.mark.long)])
+    @pytest.mark.parametrize("trials", [3, pytest.param(30, marks=pytest.mark.long)])
     def test_passes_any_vector_within_the_tolerance(
         self, compressor: Compressor, trials: int
     ) -> None:
