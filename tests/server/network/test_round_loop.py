@@ -31,15 +31,21 @@ from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
 from comlad_server.storage.result_files import ResultFiles
 
 PREPARED = small("rounds=2", devices={"count": 5, "quorum": 3, "deadline_s": 0.05})
-# Its steps change only a few coordinates of the model.
-SPARSE = small(
-    "rounds=3",
-    devices={"count": 5, "quorum": 3, "deadline_s": 0.05},
-    problem={"kind": "quadratic", "dimension": 200},
-    compressor={"kind": "random-sparsification", "keep": 10, "index": "common"},
-    step={"learning_rate": 0.01},
-    evaluation={"every": 3},
-)
+
+
+def sparse(**devices: Any) -> PreparedRun:
+    """An experiment whose steps change only a few coordinates of the model."""
+    return small(
+        "rounds=3",
+        devices={"count": 5, **devices},
+        problem={"kind": "quadratic", "dimension": 200},
+        compressor={"kind": "random-sparsification", "keep": 10, "index": "common"},
+        step={"learning_rate": 0.01},
+        evaluation={"every": 3},
+    )
+
+
+SPARSE = sparse()
 
 
 class Run:
@@ -133,9 +139,11 @@ def test_writes_the_simulated_model_if_few_coordinates_change(tmp_path: Path) ->
 
 
 def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path: Path) -> None:
+    prepared = sparse(quorum=4, deadline_s=0.05)  # a round closes only after all prompt replies
+
     class SlowDevice(Run):
         def __init__(self, results: ResultFiles) -> None:
-            super().__init__(results, range(4), SPARSE)
+            super().__init__(results, range(4), prepared)
             self.models = list[tuple[np.ndarray, np.ndarray]]()
             self._has_ended = asyncio.Event()
 
@@ -151,7 +159,7 @@ def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path
             if len(self.records) == 3:
                 self._has_ended.set()
 
-    with ResultFiles(tmp_path, SPARSE) as results:
+    with ResultFiles(tmp_path, prepared) as results:
         run = SlowDevice(results)
         run.finish()
 
