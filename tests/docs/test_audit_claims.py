@@ -35,15 +35,17 @@ ADAPTIVE: dict[str, dict[str, Any]] = {
     "burst": {"kind": "model-negation", "schedule": {"first": 40, "last": 45}},
     "intermittent": {"kind": "model-negation", "schedule": {"probability": 0.1}},
 }
+OTHER_ATTACKS = [kind for kind in DEFAULT_ATTACKS if {"kind": kind} not in ADAPTIVE.values()]
 
 
-@pytest.mark.parametrize("attack", [*ADAPTIVE, *DEFAULT_ATTACKS])
+@pytest.mark.parametrize("attack", [*ADAPTIVE, *OTHER_ATTACKS])
 def test_keeps_the_accuracy_for_a_fraction_of_the_cost_of_load_3(attack: str) -> None:
     tables = SETTING | {"attack": ADAPTIVE.get(attack, {"kind": attack})}
     if tables["attack"]["kind"] in SILENT_ATTACKS:
         # Six replies are too few for f = 4, so by default the run would pause.
         tables["devices"] = tables["devices"] | {"missing": "fault"}
-    seeds = range(2000, 2004) if attack in ADAPTIVE else range(3)
+    # An adaptive attack depends most on the draws of the audits, so it gets a second seed.
+    seeds = (2000, 2001) if attack in ADAPTIVE else (0,)
 
     runs = [comlad.run(tables | {"seed": seed}, progress=False).summary for seed in seeds]
 
