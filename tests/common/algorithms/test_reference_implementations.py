@@ -14,6 +14,7 @@ import pytest
 from numpy.random import Generator
 from numpy.typing import NDArray
 from support.example_copies import EXAMPLES
+from support.long_cases import long_except
 from support.loopback import run_on_loopback
 
 import comlad
@@ -22,6 +23,7 @@ from comlad.algorithms.com_lad import Floats, com_lad, draw_coordinates
 from comlad.experiment.files import read_experiment_file
 from comlad.experiment.toml_tables import read_experiment
 from comlad.problems import FiniteSumObjective
+from comlad_cli.engines.run import RunSettings, run_prepared
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 
@@ -212,6 +214,22 @@ CASES: dict[str, Case] = {
     "byz-vr-dm21, one sample": ByzDm21(variance_reduction=True, batch_size=1),
     "byz-vr-dm21, rand-k": ByzDm21(variance_reduction=True, is_random=True),
 }
+# The engines share the aggregator, the step and the sampling. These cases differ in their messages.
+DEFAULT_CASES = [f"{method}, default" for method in METHODS]
+GRPC_CASES = [
+    *DEFAULT_CASES,
+    "com-lad, another seed",
+    "com-lad, one coordinate",
+    "com-lad, all coordinates",
+    "com-lad, load N",
+    "com-lad, a million parameters",
+    "com-lad, ipm",
+    "byz-dm21, one coordinate",
+    "byz-dm21, all coordinates",
+    "byz-dm21, a million parameters",
+    "byz-dm21, ipm",
+    "byz-vr-dm21, rand-k",
+]
 
 
 def inprocess_model(case: Case) -> Any:
@@ -235,10 +253,7 @@ def test_inprocess_engine_equals_the_reference(name: str) -> None:
     assert_same_bits(inprocess_model(case), case.reference_model())
 
 
-@pytest.mark.parametrize(
-    "name",
-    [name if "default" in name else pytest.param(name, marks=pytest.mark.long) for name in CASES],
-)
+@pytest.mark.parametrize("name", long_except(GRPC_CASES, *DEFAULT_CASES))
 def test_grpc_engine_equals_the_reference(name: str, tmp_path: Path) -> None:
     case = CASES[name]
 
@@ -272,7 +287,7 @@ def test_comparison_notices_a_changed_setting(method: str, changes: Table) -> No
 @pytest.mark.parametrize(
     "engine", ["inprocess", pytest.param("processes", marks=pytest.mark.integration)]
 )
-def test_digits_example_is_the_papers_com_lad(engine: Any) -> None:
+def test_digits_example_is_the_papers_com_lad(engine: Any, tmp_path: Path) -> None:
     path = EXAMPLES / "digits/digits.toml"
     run = prepare(read_experiment_file(path))
 
@@ -293,4 +308,6 @@ def test_digits_example_is_the_papers_com_lad(engine: Any) -> None:
         seed=0,
     )
 
-    assert_same_bits(comlad.run(path, engine=engine, progress=False).model, expected)
+    run_prepared(run, tmp_path, RunSettings(engine, per_process=10))
+
+    assert_same_bits(np.load(tmp_path / "model.npy"), expected)

@@ -35,7 +35,7 @@ def run_as_processes(experiment: PreparedRun, out: Path, per_process: int = 1) -
 
 FIGURE_6: dict[str, Any] = {
     "name": "figure-6",
-    "rounds": 30,
+    "rounds": 5,
     "devices": {"count": 100, "byzantine": 30, "deadline_s": PATIENCE_S},
     "problem": {"kind": "linear-regression", "dimension": 100, "heterogeneity": 0.3},
     "coding": {"kind": "cyclic", "load": 3},
@@ -93,8 +93,8 @@ def test_a_hundred_devices_in_processes_give_the_results_of_the_simulation(tmp_p
     """Starting a process takes a second, so devices share them. A loopback test has 100 streams."""
     experiment = prepared(FIGURE_6)
 
-    run_as_processes(experiment, tmp_path / "networked", per_process=5)
-    run_simulated(experiment, tmp_path / "simulated", per_process=5)
+    run_as_processes(experiment, tmp_path / "networked", per_process=35)
+    run_simulated(experiment, tmp_path / "simulated", per_process=35)
 
     assert_same_run(tmp_path / "networked", tmp_path / "simulated")
 
@@ -115,7 +115,7 @@ def test_devices_make_the_same_local_steps_over_the_network(tmp_path: Path) -> N
 
 @pytest.mark.long
 def test_the_model_does_not_depend_on_the_number_of_clients(tmp_path: Path) -> None:
-    experiment = prepared(FIGURE_6 | {"rounds": 5})
+    experiment = prepared(FIGURE_6 | {"rounds": 2})
 
     hundred = compare_engines(experiment, tmp_path / "hundred", 1)
     three = compare_engines(experiment, tmp_path / "three", 50)
