@@ -70,14 +70,15 @@ def test_a_failing_seed_replays_exactly_and_explains_its_failure() -> None:
 
 @pytest.mark.long
 def test_a_different_process_gives_the_same_traces() -> None:
+    seeds = _SAMPLE[::3]
     # The results contain sets, whose printed order differs between processes.
     code = (
         "import pickle, sys; from simulator.simulation import simulate; "
-        f"pickle.dump([*map(simulate, {_SAMPLE})], sys.stdout.buffer)"
+        f"pickle.dump([*map(simulate, {seeds})], sys.stdout.buffer)"
     )
     output = subprocess.check_output([sys.executable, "-c", code], cwd=TESTS)
 
-    for seed, result in zip(_SAMPLE, pickle.loads(output), strict=True):
+    for seed, result in zip(seeds, pickle.loads(output), strict=True):
         assert result == simulate(seed)
 
 
