@@ -216,6 +216,7 @@ class Trials:
         """Report a `Recording` of the tests that pass."""
         paths = {file: str(file.resolve()) for file in self._files}
         tracer = coverage.Coverage(data_file=None, config_file=False, include=list(paths.values()))
+        tracer.set_option("run:core", "ctrace")  # the default core cannot tell the tests apart
         seconds = {}
         with tracer.collect():
             for item, next_item in with_successors(list(self._items.values())):
