@@ -21,6 +21,7 @@ __all__ = [
     "figures",
     "made_up",
     "result",
+    "results_of",
     "run_study",
     "study_of",
     "thread",
@@ -121,6 +122,13 @@ def made_up(study: Study, outcome: Callable[..., RunResult]) -> StudyResults:
         labels = tuple(variant.labels.values())
         runs[labels] = [outcome(*labels, seed) for seed in study.seeds]
     return StudyResults(study, runs)
+
+
+def results_of(**runs: Sequence[RunResult]) -> StudyResults:
+    """The results of a study with the axis "rule", given each rule's run for each seed."""
+    (seeds,) = {len(own) for own in runs.values()}
+    study = read_study({"seeds": seeds, "axis": {"rule": {label: {} for label in runs}}})
+    return StudyResults(study, {(label,): own for label, own in runs.items()})
 
 
 @contextmanager

@@ -48,6 +48,15 @@ def test_marks_only_absences_that_the_experiment_does_not_cause(
     assert text == ("replies of device 3 are missing from 1 of 2 rounds" if is_marked else "")
 
 
+def test_names_the_absent_devices_of_all_rounds() -> None:
+    saved = write_experiment(read_experiment(SMALL))
+    both = round_with(missing=frozenset({1}), rejected={2: "invalid"})
+
+    text = describe_absences(saved, [both, round_with(), LATE])
+
+    assert text == "replies of devices 1-3 are missing from 2 of 3 rounds"
+
+
 def test_a_study_repeats_a_run_on_hosts_that_lacks_replies() -> None:
     complete = replace(result(loss=[2, 1]), hosts={"a": [0]})
 

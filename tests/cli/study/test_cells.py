@@ -2,16 +2,18 @@
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from support.expected_errors import raises
-from support.study_samples import AXES, made_up, result, study_of
+from support.study_samples import AXES, made_up, result, results_of, study_of
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad_cli.study.cells import Cell, Cells, differ, with_error
+from comlad_cli.study.options import TableOptions
 from comlad_cli.study.result_tables import caption
 from comlad_cli.study.run_result import RunResult
 
@@ -238,6 +240,16 @@ class TestCommonTarget:
         assert cells.target == 3
         assert math.isnan(cells.table["median",]["loss"].mean)
 
+    def test_ignores_a_run_that_stays_level_or_is_untrained(self) -> None:
+        results = results_of(
+            trained=[result(loss=[9, 3])],
+            level=[result(loss=[9, 5, 9])],
+            untrained=[replace(result(loss=[9, 8]), verdict="untrained")],
+            without_loss=[result(distance=[9, 8])],
+        )
+
+        assert Cells(results, TableOptions(target="common")).target == 3
+
     def test_must_be_of_a_metric(self, tmp_path: Path) -> None:
         runs = {"mean": result(loss=[9, 5]), "median": result(loss=[9, 7])}
 
@@ -259,12 +271,122 @@ def test_a_run_that_failed_is_the_worst(tmp_path: Path) -> None:
     assert not failed.is_best
 
 
+def test_the_worst_label_is_the_one_with_the_most_failures() -> None:
+    run = result(loss=[9, 1])
+    results = results_of(never=[run, run], once=[run, FAILED], twice=[FAILED, FAILED])
+
+    cell = Cells(results, TableOptions(worst="rule")).table[()]["loss"]
+
+    assert (cell.worst, cell.failed_runs) == ("twice", 2)
+
+
+def test_the_worst_accuracy_is_the_smallest() -> None:
+    results = results_of(high=[result(accuracy=[0, 0.9])], low=[result(accuracy=[0, 0.5])])
+
+    cell = Cells(results, TableOptions(worst="rule")).table[()]["accuracy"]
+
+    assert (cell.worst, cell.mean) == ("low", 0.5)
+
+
+@pytest.mark.parametrize(
+    ("run", "columns"),
+    [
+        (result(loss=[9, 1]), ["loss"]),
+        (result(loss=[9, 1], accuracy=[0, 1]), ["accuracy", "loss"]),
+        (FAILED, ["accuracy", "loss"]),
+    ],
+)
+def test_a_list_of_values_drops_an_accuracy_that_the_problem_lacks(
+    run: RunResult, columns: list[str]
+) -> None:
+    assert Cells(results_of(a=[run]), TableOptions(("accuracy", "loss"))).columns == columns
+
+
+def test_refuses_accuracy_as_the_only_value_if_the_problem_lacks_it() -> None:
+    with raises("unknown-name", "table.value"):
+        Cells(results_of(a=[result(loss=[9, 1])]), TableOptions("accuracy"))
+
+
 def test_refuses_values_that_runs_do_not_have(tmp_path: Path) -> None:
     with raises("unknown-name", "table.value"):
         cells_of(tmp_path, 'value = "los"', [1, 2, 3, 4])
 
 
+class TestRelativeTarget:
+    OPTIONS = TableOptions(("loss", "skipped_rounds"), target=1.0, relative_to="base", at="rounds")
+    RUN = result(loss=[9, 7, 5, 3, 1])
+
+    def test_is_added_to_the_last_fifth_of_the_baseline(self) -> None:
+        baseline = result(loss=[9] * 9 + [5, 3])
+
+        cells = Cells(results_of(base=[baseline], other=[self.RUN]), self.OPTIONS)
+
+        # The rounds 9 and 10 have a mean of 4, so the target is 5.
+        assert means(cells) == [[9, 0], [2, 0]]
+
+    @pytest.mark.parametrize(
+        "baseline", [result(loss=[9, math.nan]), result(distance=[9, 1]), FAILED]
+    )
+    def test_is_never_reached_if_the_baseline_has_no_value(self, baseline: RunResult) -> None:
+        cells = Cells(results_of(base=[baseline], other=[self.RUN]), self.OPTIONS)
+
+        loss, total = cells.table["other",].values()
+        assert math.isnan(loss.mean)
+        assert (total.mean, total.shortfall) == (0, "")
+
+    def test_has_the_marks_of_the_baseline(self) -> None:
+        baseline = replace(self.RUN, absences="device 3")
+
+        cells = Cells(results_of(base=[baseline], other=[self.RUN]), self.OPTIONS)
+
+        assert [cell.marks for cell in cells.table["other",].values()] == [["replies missing"], []]
+
+
+class TestMarks:
+    RUN = replace(result(loss=[9, 5, 3, 2, 1]), closed=4)
+
+    @pytest.mark.parametrize(
+        ("fields", "marks"),
+        [
+            ({"skipped": 2}, []),
+            ({"skipped": 3}, ["rounds skipped"]),
+            ({"skipped": 3, "failure": "it diverged"}, []),
+            ({"attack_start": 3}, []),
+            ({"attack_start": 4}, ["attack idle"]),
+            ({"notices": [Notice("attack-changed-nothing", "")]}, ["attack idle"]),
+            ({"notices": [Notice("run-is-untrained", "")]}, []),
+        ],
+    )
+    def test_apply_if_any_finished_run_has_the_flaw(
+        self, fields: dict[str, Any], marks: list[str]
+    ) -> None:
+        results = results_of(a=[self.RUN, replace(self.RUN, **fields)])
+
+        assert Cells(results, TableOptions()).marks == marks
+
+    @pytest.mark.parametrize(
+        ("options", "marks"),
+        [({}, ["attack idle"]), ({"target": 1.0}, []), ({"value": "skipped_rounds"}, [])],
+    )
+    def test_ignore_the_budget_if_a_value_covers_the_whole_run(
+        self, options: dict[str, Any], marks: list[str]
+    ) -> None:
+        results = results_of(short=[result(loss=[9, 5])], late=[replace(self.RUN, attack_start=2)])
+
+        assert Cells(results, TableOptions(at="rounds", **options)).marks == marks
+
+
 class TestDiffer:
+    @pytest.mark.parametrize(("mean", "is_significant"), [(2.4, False), (2.6, True)])
+    def test_is_two_sided_at_five_percent(self, mean: float, is_significant: bool) -> None:
+        # The standard error is 1 / √3, so t is 4.16 or 4.50. The critical value is 4.30.
+        values = mean + np.array([-1.0, 0, 1])
+
+        assert differ(Cell(values), Cell(np.zeros(3))) == is_significant
+
+    def test_equal_cells_do_not_differ(self) -> None:
+        assert not differ(Cell(np.zeros(3)), Cell(np.zeros(3)))
+
     def test_equal_shifts_of_all_seeds_are_not_noise(self) -> None:
         noise = np.array([0.1, 0.9, 0.4])
 
@@ -298,6 +420,12 @@ def test_a_target_is_reached_from_below_if_the_largest_is_best(tmp_path: Path) -
         (1234.5, 67.8, "1234 ± 68"),
         (2e9, 1e9, "(2.0 ± 1.0)e9"),
         (3.14159e-7, 2e-9, "(3.142 ± 0.020)e-7"),
+        (1.5e-3, 2e-4, "0.00150 ± 0.00020"),
+        (1.5e-4, 2e-5, "(1.50 ± 0.20)e-4"),
+        (1.5e4, 2e3, "15000 ± 2000"),
+        (1.5e5, 2e4, "(1.50 ± 0.20)e5"),
+        (0.0, 2e-7, "(0.0 ± 2.0)e-7"),
+        (1.0, 1e-12, "1.000000000 ± 0.000000000"),
         (0.5, 0.0, "0.500 ± 0.000"),
         (0.0, 0.0, "0.000 ± 0.000"),
         (0.12345678, math.nan, "0.1235"),

@@ -1,13 +1,19 @@
 """The numbers of a column as text."""
 
+import math
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
-from support.study_samples import made_up, result, study_of
+from support.study_samples import made_up, result, results_of, study_of
 
 from comlad_cli.study.cells import Cells
+from comlad_cli.study.options import TableOptions
 from comlad_cli.study.result_tables import caption, study_table, to_latex
+
+METRICS = ("accuracy", "site_accuracy", "attack_success_rate", "loss")
+RESULTS = results_of(a=[result(10, **dict.fromkeys(METRICS, (0.0, 1.0)))])
 
 
 def cells_of(directory: Path, table: str, metric: str, *values: list[float]) -> Cells:
@@ -80,3 +86,83 @@ def test_are_ascii_in_latex(tmp_path: Path) -> None:
 
     # The first row has a sample variance of 3.7, so its standard error is √(3.7 / 5).
     assert r"$\gamma$ = 0 & 3.20 $\pm$ 0.86 (tied) \\" in latex
+
+
+def formatted(numbers: list[tuple[float, float]], **options: Any) -> list[str]:
+    """Pairs of a mean and its error, as the first column of a table would show them."""
+    cells = Cells(RESULTS, TableOptions(**options))
+    number_format = cells.format(cells.columns[0], numbers)
+    return [number_format(mean, error) for mean, error in numbers]
+
+
+@pytest.mark.parametrize(
+    ("means", "texts"),
+    [
+        ([999_999_999], ["999999999"]),
+        ([1e9], ["1.000e9"]),
+        ([3, 2.5], ["3.000", "2.500"]),
+        ([0, 0.0125, math.nan], ["0.00000", "0.01250", "–"]),
+        ([0.00125], ["0.001250"]),
+        ([0.000125], ["1.250e-4"]),
+        ([12_345.6], ["12346"]),
+        ([123_456.7], ["1.235e5"]),
+        ([1.5, 1500], ["1.500", "1500.000"]),
+        ([1.5, 15_000], ["1.500e0", "1.500e4"]),
+        ([0, 1.5e-7], ["0.000e0", "1.500e-7"]),
+    ],
+)
+def test_without_errors_are_integers_or_have_four_digits(
+    means: list[float], texts: list[str]
+) -> None:
+    assert formatted([(mean, math.nan) for mean in means], value="loss") == texts
+
+
+@pytest.mark.parametrize(
+    ("numbers", "texts"),
+    [
+        ([(2, 0), (3, 0)], ["2 ± 0", "3 ± 0"]),
+        ([(2, 0), (3, 0.5)], ["2.00 ± 0.00", "3.00 ± 0.50"]),  # at least three digits
+        ([(25, 0.02)], ["25.00 ± 0.02"]),
+        ([(2.5, 2e-8)], ["2.5000 ± 0.0000"]),  # at most five digits
+        ([(2500.5, 1e-7)], ["2500 ± 0"]),  # rounding noise is not an error
+        ([(2.5, math.inf)], ["2.500"]),
+        ([(2.5, 0.5), (250, 0.002)], ["2.500 ± 0.500", "250.000 ± 0.002"]),
+        ([(2.5, 0.5), (2.5e6, 2e3)], ["(2.500 ± 0.500)e0", "(2.500 ± 0.002)e6"]),
+        ([(2e-7, 3e-6)], ["(0.20 ± 3.00)e-6"]),
+    ],
+)
+def test_show_the_first_digit_of_each_error(
+    numbers: list[tuple[float, float]], texts: list[str]
+) -> None:
+    assert formatted(numbers, value="loss") == texts
+
+
+@pytest.mark.parametrize(
+    ("means", "texts"),
+    [
+        ([0], ["0 B"]),
+        ([0.75], ["1 B"]),
+        ([999, 2000], ["999 B", "2000 B"]),
+        ([0, 1000], ["0.00 kB", "1.00 kB"]),
+        ([2e15], ["2000 TB"]),
+    ],
+)
+def test_of_bytes_have_the_unit_of_the_smallest_count(means: list[float], texts: list[str]) -> None:
+    assert formatted([(mean, math.nan) for mean in means], value="bytes_up") == texts
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"value": "loss", "percent": True}, "200.0"),
+        ({"value": ("loss", "accuracy"), "percent": True}, "2"),
+        ({"value": ("site_accuracy", "loss"), "percent": True}, "200.0"),
+        ({"value": ("attack_success_rate", "loss"), "percent": True}, "200.0"),
+        ({"at": "bytes"}, "2.000"),
+        ({"target": 0.5}, "2 B"),
+        ({"target": 0.5, "at": "rounds"}, "2"),
+        ({"target": 0.5, "at": "rounds", "percent": True}, "2"),
+    ],
+)
+def test_have_the_unit_of_their_value_or_of_its_cost(options: dict[str, Any], text: str) -> None:
+    assert formatted([(2, math.nan)], **options) == [text]

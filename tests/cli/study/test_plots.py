@@ -156,6 +156,10 @@ def test_names_its_metric_and_conditions_above_the_panels(
         ),
         ('every = "attacks"', "Problem least-squares, 6 devices, 1 Byzantine"),
         (
+            "a.devices.count = 4\nb.devices.count = 5\nc.devices.count = 6",
+            "Problem least-squares, 1 Byzantine, attack sign-flip",
+        ),
+        (
             'a.problem = { kind = "softmax-regression", split = "label" }',
             "Problem softmax-regression, data digits, label split, 6 devices, 1 Byzantine, "
             "attack sign-flip",

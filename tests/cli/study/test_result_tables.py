@@ -1,13 +1,12 @@
 """Whole tables, captions and CSV rows of a study, from synthetic results."""
 
 import math
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
-from support.study_samples import figures, made_up, result
+from support.study_samples import figures, made_up, result, results_of
 
 from comlad.errors import Notice
 from comlad_cli.output.tables import Table
@@ -40,13 +39,6 @@ TRAFFIC_CAPTION = (
     "Bytes per round and device: the median of the devices, without configured attackers and "
     "failed runs."
 )
-
-
-def results_of(**runs: Sequence[RunResult]) -> StudyResults:
-    """The results of a study with the axis "rule", given each rule's run for each seed."""
-    (seeds,) = {len(own) for own in runs.values()}
-    study = read_study({"seeds": seeds, "axis": {"rule": {label: {} for label in runs}}})
-    return StudyResults(study, {(label,): own for label, own in runs.items()})
 
 
 def with_losses(*losses: float, **fields: Any) -> list[RunResult]:
