@@ -60,6 +60,7 @@ def test_is_the_mean_for_f_0() -> None:
 
 def test_has_a_kappa_for_n_above_3f() -> None:
     assert CAF().kappa(9, 3) == np.inf
+    assert CAF().kappa(10, 3) < np.inf
     # 2 · 20/40 · (1 + √(8/3))²
     assert CAF().kappa(100, 20) == pytest.approx((1 + (8 / 3) ** 0.5) ** 2)
 

@@ -58,3 +58,8 @@ def test_removes_huge_byzantine_vectors_first(far: tuple[float, float]) -> None:
 def test_has_kappa_0_for_f_0() -> None:
     assert FABA().kappa(10, 0) == 0
     assert FABA().kappa(10, 5) == np.inf
+
+
+def test_has_the_kappa_of_its_proof() -> None:
+    # κ = (f(1 + 2ρ) + √f)² / (n − f), where ρ = 4 / (10 − 8) = 2.
+    assert FABA().kappa(10, 4) == pytest.approx(22**2 / 6)

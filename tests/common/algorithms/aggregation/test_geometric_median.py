@@ -1,9 +1,13 @@
+from unittest.mock import patch
+
 import numpy as np
 import pytest
 from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import context, fresh_rng
 
+from comlad.algorithms.aggregation import _reweighting
+from comlad.algorithms.aggregation._distances import squared_distances_to_mean
 from comlad.algorithms.aggregation._reweighting import GeometricMedian
 
 
@@ -46,13 +50,24 @@ def test_is_the_middle_one_of_three_points_on_a_line() -> None:
     assert GeometricMedian()(vectors, context(1)) == pytest.approx([1, 1], rel=1e-5)
 
 
-def test_is_the_fermat_point_of_a_triangle() -> None:
+@pytest.mark.parametrize("scale", [1, 1e-9])  # the default smoothing scales with the vectors
+def test_is_the_fermat_point_of_a_triangle(scale: float) -> None:
     # The point from which all sides are seen at 120°.
     vectors = np.array([[0.0, 0], [3, 0], [0, 3]])
 
-    point = GeometricMedian()(vectors, context(1))
+    point = GeometricMedian()(scale * vectors, context(1)) / scale
 
     assert point == pytest.approx([3 / (3 + 3**0.5)] * 2, rel=1e-9)
+
+
+def test_stops_once_the_weights_have_converged() -> None:
+    vectors = fresh_rng().normal(0, 1, (9, 5))
+    distances = squared_distances_to_mean
+
+    with patch.object(_reweighting, distances.__name__, wraps=distances) as spy:
+        GeometricMedian(iterations=1000)(vectors, context(1))
+
+    assert 0 < spy.call_count < 100
 
 
 @pytest.mark.parametrize("start", ["zero", "median"])

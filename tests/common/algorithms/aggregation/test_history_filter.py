@@ -19,7 +19,9 @@ from comlad.algorithms.aggregation import (
     States,
 )
 from comlad.algorithms.aggregation._history_filter import HistoryFilter
+from comlad.algorithms.aggregation._reweighting import CAF
 from comlad.algorithms.aggregation._sketch import BUCKETS, sketch
+from comlad.rng import keyed_generator
 
 FILTER = Aggregation(HistoryFilter())
 DEFAULT = Aggregation.from_table({"kind": "history-filter", "before": [{"kind": "arc"}]})
@@ -65,6 +67,18 @@ def test_has_the_expected_shares_and_histories(growth: float) -> None:
         shares, states = HistoryFilter().coefficients(vectors, context(1, range(4), states))
 
         np.testing.assert_allclose([*shares, states[3][0]], expected, atol=1e-4)
+
+
+def test_without_histories_is_caf_after_adding_noise_to_the_central_vectors() -> None:
+    vectors = noise(9, 3) * np.arange(1, 10)[:, None]
+    squared_distances = ((vectors[:, None] - vectors) ** 2).sum(axis=2)
+    squared_radii = np.sort(squared_distances)[:, 6]  # each ball contains n − f = 7 vectors
+    missing_noise = np.maximum(np.median(squared_radii) - squared_radii, 0)
+    with_noise = np.hstack([vectors, np.diag(np.sqrt(missing_noise))])
+
+    shares, _ = HistoryFilter().coefficients(vectors, context(2, range(9)))
+
+    np.testing.assert_allclose(shares @ with_noise, CAF()(with_noise, context(2, range(9))))
 
 
 @pytest.mark.parametrize("dimension", [500, LONG])
@@ -251,6 +265,28 @@ class TestSketch:
         total = sketch(vectors.sum(axis=0, keepdims=True), KEY)
 
         np.testing.assert_allclose(sketch(vectors, KEY).sum(axis=0), total[0], atol=1e-10)
+
+    def test_adds_up_signed_and_rotated_chunks(self) -> None:
+        # Checkpoints contain sketches, so the order of the random draws must not change either.
+        chunks = noise(3, BUCKETS)
+        rng = keyed_generator(KEY)
+        expected = np.zeros(BUCKETS)
+        for chunk in chunks:
+            bits = np.unpackbits(np.frombuffer(rng.bytes(BUCKETS // 8), np.uint8))
+            expected += np.roll(np.where(bits, chunk, -chunk), rng.integers(BUCKETS))
+
+        (result,) = sketch(chunks.reshape(1, -1), KEY)
+
+        np.testing.assert_allclose(result, expected, atol=1e-12)
+
+    def test_places_the_columns_of_a_mask_in_every_block(self) -> None:
+        columns = np.arange(0, LONG, 100)
+        full = np.zeros((40, LONG))  # with this many rows, a block has only one chunk
+        full[:, columns] = noise(40, len(columns))
+
+        masked = sketch(full[:, columns], KEY, SharedMask(columns, LONG))
+
+        assert np.array_equal(masked, sketch(full, KEY))
 
     def test_a_vector_that_hides_from_one_key_shows_with_a_different_key(self) -> None:
         visible = noise(1, 2 * BUCKETS)

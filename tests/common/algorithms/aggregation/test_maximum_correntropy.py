@@ -1,4 +1,5 @@
 import math
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -46,6 +47,17 @@ def test_converges_to_a_fixed_point(offset: float) -> None:
 
     kernel = np.exp(-((vectors - point) ** 2).sum(axis=1) / 2)
     assert kernel @ (vectors - point) / kernel.sum() == pytest.approx(np.zeros(3), abs=1e-7)
+
+
+def test_stops_after_a_step_below_1e_8_bandwidths() -> None:
+    bandwidth = 1000.0
+    vectors = fresh_rng().normal(0, bandwidth, (5, 2))
+    points = (fixed_point_by_loops(vectors, bandwidth, steps) for steps in range(50))
+    final = next(b for a, b in pairwise(points) if np.linalg.norm(b - a) <= 1e-8 * bandwidth)
+
+    aggregate = MaximumCorrentropy(bandwidth)(vectors, context(1))
+
+    assert aggregate == pytest.approx(final, abs=1e-12 * bandwidth)
 
 
 def test_ignores_vectors_many_bandwidths_away() -> None:
