@@ -13,13 +13,16 @@ from comlad_cli.study.absences import describe_absences
 from comlad_server.records.round_record import Participation, RoundRecord
 
 
-def round_with(gone: tuple[int, ...] = (), **outcomes: Any) -> RoundRecord:
-    failures = dict.fromkeys(gone, Failure(FailureReason.DISCONNECTED))
+def round_with(
+    gone: tuple[int, ...] = (), reason: FailureReason = FailureReason.DISCONNECTED, **outcomes: Any
+) -> RoundRecord:
+    failures = dict.fromkeys(gone, Failure(reason))
     return RoundRecord(0, 1.0, Participation(**outcomes), {}, {}, failures=failures)
 
 
 LATE = round_with(missing=frozenset({3}))
 LOST = round_with(missing=frozenset({3}), gone=(3,))
+STILL_WORKING = round_with(missing=frozenset({3}), gone=(3,), reason=FailureReason.LATE)
 
 
 @pytest.mark.parametrize(
@@ -31,6 +34,7 @@ LOST = round_with(missing=frozenset({3}), gone=(3,))
         (LOST, {"devices": {"count": 4, "byzantine": [3]}, "attack": {"kind": "alie"}}, False),
         (LOST, {"devices": {"count": 4, "byzantine": [2]}, "attack": {"kind": "alie"}}, True),
         (LATE, {"devices": {"count": 4, "grace": 2}}, False),
+        (STILL_WORKING, {"devices": {"count": 4, "grace": 2}}, False),
         (LOST, {"devices": {"count": 4, "grace": 2}}, True),
         (round_with(participants=(0, 1)), {"devices": {"count": 4, "per_round": 2}}, False),
         # The draw has avoided device 3, because it was not connected.

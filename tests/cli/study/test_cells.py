@@ -271,6 +271,27 @@ def test_a_run_that_failed_is_the_worst(tmp_path: Path) -> None:
     assert not failed.is_best
 
 
+@pytest.mark.parametrize("options", [{}, {"last": 0.5}, {"target": 5.0}])
+def test_a_run_that_failed_after_good_rounds_is_not_the_best(options: dict[str, Any]) -> None:
+    failed = replace(result(loss=[9, 1, 1]), failure="it stopped")
+    results = results_of(failed=[failed], finished=[result(loss=[9, 7, 4])])
+
+    first, second = (row["loss"] for row in Cells(results, TableOptions(**options)).table.values())
+
+    assert math.isnan(first.mean)
+    assert (first.is_best, second.is_best) == (False, True)
+
+
+@pytest.mark.parametrize(("second", "is_best"), [([3, 4], True), ([2, 1.5], False)])
+def test_a_measured_time_must_beat_every_row(second: list[float], is_best: bool) -> None:
+    def timed(*seconds: float) -> list[RunResult]:
+        return [replace(result(loss=[9, 1]), seconds=[0, total]) for total in seconds]
+
+    results = results_of(fast=timed(1, 2), second=timed(*second), slow=timed(8, 9))
+
+    assert Cells(results, TableOptions("seconds")).table["fast",]["seconds"].is_best == is_best
+
+
 def test_the_worst_label_is_the_one_with_the_most_failures() -> None:
     run = result(loss=[9, 1])
     results = results_of(never=[run, run], once=[run, FAILED], twice=[FAILED, FAILED])
@@ -325,7 +346,8 @@ class TestRelativeTarget:
         assert means(cells) == [[9, 0], [2, 0]]
 
     @pytest.mark.parametrize(
-        "baseline", [result(loss=[9, math.nan]), result(distance=[9, 1]), FAILED]
+        "baseline",
+        [result(loss=[9, math.nan]), result(distance=[9, 1]), replace(RUN, failure="it stopped")],
     )
     def test_is_never_reached_if_the_baseline_has_no_value(self, baseline: RunResult) -> None:
         cells = Cells(results_of(base=[baseline], other=[self.RUN]), self.OPTIONS)
@@ -364,6 +386,14 @@ class TestMarks:
 
         assert Cells(results, TableOptions()).marks == marks
 
+    def test_name_a_tunnel_that_only_one_seed_has_used(self) -> None:
+        results = results_of(a=[self.RUN, replace(self.RUN, tunneled_hosts=["b"])])
+
+        assert Cells(results, TableOptions("tcp_bytes")).marks == ["tunneled"]
+
+    def test_do_not_apply_to_a_run_without_rounds(self) -> None:
+        assert Cells(results_of(a=[result(loss=[9])]), TableOptions()).marks == []
+
     @pytest.mark.parametrize(
         ("options", "marks"),
         [({}, ["attack idle"]), ({"target": 1.0}, []), ({"value": "skipped_rounds"}, [])],
@@ -383,6 +413,9 @@ class TestDiffer:
         values = mean + np.array([-1.0, 0, 1])
 
         assert differ(Cell(values), Cell(np.zeros(3))) == is_significant
+
+    def test_a_shift_from_zero_may_vary_by_rounding(self) -> None:
+        assert differ(Cell(np.array([0.1 + 0.2, 0.3, 0.3])), Cell(np.zeros(3)))
 
     def test_equal_cells_do_not_differ(self) -> None:
         assert not differ(Cell(np.zeros(3)), Cell(np.zeros(3)))

@@ -2,11 +2,12 @@
 
 import math
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from support.study_samples import figures, made_up, result, results_of
+from support.study_samples import figures, made_up, result, results_of, study_of
 
 from comlad.errors import Notice
 from comlad_cli.output.tables import Table
@@ -26,6 +27,7 @@ from comlad_cli.study.result_tables import (
     to_latex,
     traffic_table,
     tuning_table,
+    value_name,
 )
 from comlad_cli.study.run_result import RunResult
 from comlad_cli.study.tuning import Choices
@@ -51,17 +53,17 @@ def starred(text: str) -> str:
 
 
 class TestStudyTable:
-    # "tied" differs from "best" by 0.2 ± 0.49, and "worse" by exactly 2 in every seed.
-    CELLS = Cells(
-        results_of(
+    @pytest.fixture
+    def cells(self) -> Cells:
+        # "tied" differs from "best" by 0.2 ± 0.49, and "worse" by exactly 2 in every seed.
+        results = results_of(
             best=with_losses(1, 2, 3, 4, 5),
             tied=with_losses(2, 1, 4, 3, 6),
             worse=with_losses(3, 4, 5, 6, 7, notices=LOST),
-        ),
-        TableOptions(),
-    )
+        )
+        return Cells(results, TableOptions())
 
-    def test_has_the_marks_after_a_number(self) -> None:
+    def test_has_the_marks_after_a_number(self, cells: Cells) -> None:
         # The sample variances are 2.5 and 3.7, so the errors are √(2.5 / 5) and √(3.7 / 5).
         rows = [
             ["best", "*3.00 ± 0.71"],
@@ -69,24 +71,24 @@ class TestStudyTable:
             ["worse", "5.00 ± 0.71 (attack lost)"],
         ]
 
-        assert study_table(self.CELLS, starred) == Table(["rule", "loss"], rows, text_columns=1)
+        assert study_table(cells, starred) == Table(["rule", "loss"], rows, text_columns=1)
 
-    def test_has_the_marks_before_a_number_in_a_terminal(self) -> None:
-        table = study_table(self.CELLS, starred, for_terminal=True)
+    def test_has_the_marks_before_a_number_in_a_terminal(self, cells: Cells) -> None:
+        table = study_table(cells, starred, for_terminal=True)
 
         texts = [text for _, text in table.rows]
         assert texts == ["*3.00 ± 0.71", "tied 3.20 ± 0.86", "attack lost\n5.00 ± 0.71"]
 
-    def test_explains_its_marks_in_the_caption(self) -> None:
+    def test_explains_its_marks_in_the_caption(self, cells: Cells) -> None:
         numbers = "Loss after 1 rounds: mean ± standard error over 5 seeds."
         tied = "Tied: not significantly different from the best (paired t-test, p ≥ 0.05)."
 
-        assert caption(self.CELLS) == f"{numbers} Bold: best in its column. {tied} {LOST_NOTE}"
-        assert caption(self.CELLS, has_bold=False) == f"{numbers} {tied} {LOST_NOTE}"
-        assert measured(self.CELLS, with_error=False) == "Loss after 1 rounds: mean over 5 seeds."
+        assert caption(cells) == f"{numbers} Bold: best in its column. {tied} {LOST_NOTE}"
+        assert caption(cells, has_bold=False) == f"{numbers} {tied} {LOST_NOTE}"
+        assert measured(cells, with_error=False) == "Loss after 1 rounds: mean over 5 seeds."
 
-    def test_is_complete_in_latex(self) -> None:
-        assert to_latex(self.CELLS).splitlines() == [
+    def test_is_complete_in_latex(self, cells: Cells) -> None:
+        assert to_latex(cells).splitlines() == [
             r"\begin{tabular}{lr}",
             r"\toprule",
             r"rule & loss \\",
@@ -99,8 +101,8 @@ class TestStudyTable:
             r"\end{tabular}",
         ]
 
-    def test_has_a_csv_row_for_each_cell(self) -> None:
-        *_, worse = cell_rows(self.CELLS)
+    def test_has_a_csv_row_for_each_cell(self, cells: Cells) -> None:
+        *_, worse = cell_rows(cells)
 
         assert worse == {
             "rule": "worse",
@@ -115,6 +117,11 @@ class TestStudyTable:
             "failed_runs": 0,
             "remark": LOST_NOTE,
         }
+
+
+def test_only_the_name_of_a_function_is_cut_at_a_colon() -> None:
+    assert value_name("./own.py:final_gap") == "final gap"
+    assert value_name("site_recall: class 1") == "site recall: class 1"
 
 
 def test_latex_does_not_take_a_label_for_the_argument_of_a_line_break() -> None:
@@ -145,6 +152,8 @@ def test_the_headings_name_the_values(options: dict[str, Any], headings: list[st
     ("options", "columns", "text_columns"),
     [
         ({}, ["rule", "ALIE_1", "IPM"], 1),
+        ({"rows": "rule"}, ["rule", "ALIE_1", "IPM"], 1),
+        ({"columns": "rule"}, ["attack", "a"], 1),
         ({"value": ("loss", "accuracy")}, ["rule", "attack", "loss", "accuracy"], 2),
         ({"mean": "rule", "worst": "attack"}, ["accuracy"], 1),
     ],
@@ -190,13 +199,42 @@ class TestCaption:
 
         assert caption(cells) == f"{quantity}: mean ± standard error over 5 seeds."
 
-    def test_of_failed_runs_has_no_round_and_no_layer(self) -> None:
-        results = results_of(a=[FAILED])
+    @pytest.mark.parametrize(
+        ("options", "quantity"),
+        [
+            ({}, "Loss after 0 rounds"),
+            ({"value": "seconds"}, "Seconds after 0 rounds"),
+            ({"at": "traffic"}, "Loss after 0 B of traffic in both directions"),
+            ({"target": 1.0}, "Uplink bytes until the loss reaches and keeps 1"),
+        ],
+    )
+    def test_of_failed_runs_has_no_notes(self, options: dict[str, Any], quantity: str) -> None:
+        cells = Cells(results_of(a=[FAILED], b=[FAILED]), TableOptions(**options))
 
-        assert caption(Cells(results, TableOptions())) == "Loss after 0 rounds: a single seed."
-        assert caption(Cells(results, TableOptions(at="traffic"))) == (
-            "Loss after 0 B of traffic in both directions: a single seed."
-        )
+        assert caption(cells, has_bold=False) == f"{quantity}: a single seed."
+
+    def test_names_the_layer_of_the_only_finished_run(self) -> None:
+        cells = Cells(results_of(a=[FAILED, RUN]), TableOptions(at="traffic"))
+
+        assert "The traffic is that of the tcp layer." in caption(cells)
+
+    @pytest.mark.parametrize(
+        ("values", "quantity"),
+        [
+            ('["own.py:fit"]', "R² of a line"),
+            ('["own.py:final_gap", "loss"]', "Final gap and loss after 2 rounds"),
+        ],
+    )
+    def test_describes_a_function_by_its_docstring_or_its_name(
+        self, values: str, quantity: str, tmp_path: Path
+    ) -> None:
+        functions = 'def fit(run): "r² of a line."; return 1\ndef final_gap(run): return 2\n'
+        (tmp_path / "own.py").write_text(functions, "utf-8")
+        study = study_of(tmp_path, f"[table]\nvalue = {values}", seeds=1)
+
+        cells = Cells(made_up(study, lambda _: RUN), study.tables[0])
+
+        assert caption(cells) == f"{quantity}: a single seed."
 
     @pytest.mark.parametrize(
         ("fields", "options", "notes"),
@@ -294,6 +332,21 @@ def test_the_tuning_table_has_the_score_of_each_label(
     assert text == (
         f"Tuning of length. {metric.capitalize()} after 1 rounds: mean over seeds 0, 1. "
         f"The {described} value is chosen. {LOST_NOTE}"
+    )
+
+
+@pytest.mark.parametrize("value", ["accuracy", ["accuracy", "loss"]])
+def test_tuning_shows_only_the_first_value_of_a_table(value: object) -> None:
+    axes = {"rate": {"low": {}, "high": {}}}
+    tables = {"tune": {"axis": "rate"}, "table": {"value": value}}
+    study = read_study({"seeds": 1, "axis": axes, **tables})
+    grid = made_up(study, lambda rate, _: RUN if rate == "low" else FAILED)
+
+    table, text = tuning_table(Choices(grid), starred)
+
+    assert table.rows == [["low", "*0.900", "failed"]]
+    assert text == (
+        "Tuning of rate. Accuracy after 2 rounds: mean over seeds 0. The largest value is chosen."
     )
 
 
