@@ -292,6 +292,13 @@ class Cells:
                 hint="target applies only to metrics",
                 code="conflict",
             )
+            has_one_metric = not any(value in metrics for value in values[1:])
+            requirement = "must have only one metric if target is set"
+            require(has_one_metric, "[table] value", values, requirement, code="conflict")
+        if self.options.last:
+            are_metrics = all(map(self._is_metric, values))
+            requirement = "must have only metrics if last is set"
+            require(are_metrics, "[table] value", values, requirement, code="conflict")
         return values
 
     def _common_budget(self) -> float:

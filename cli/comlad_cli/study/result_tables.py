@@ -199,12 +199,17 @@ def caption(cells: Cells, *, has_bold: bool = True) -> str:
 
 def cell_notes(cells: Cells) -> list[str]:
     """The sentences that explain the marks and the dashes in a table or in its figure."""
-    notes = explain_marks(cells.marks)
-    if TUNNELED in cells.marks:
-        notes.append(explain_tunnel(cells.results.tunneled_hosts))
+    notes = _mark_notes(cells.marks, cells.results)
     all_cells = [cell for row in cells.table.values() for cell in row.values()]
     if any(math.isnan(cell.mean) and not cell.shortfall for cell in all_cells):
         notes.append("–: no value." if cells.target is None else "–: not reached.")
+    return notes
+
+
+def _mark_notes(marks: Sequence[str], results: StudyResults) -> list[str]:
+    notes = explain_marks(marks)
+    if TUNNELED in marks:
+        notes.append(explain_tunnel(results.tunneled_hosts))
     return notes
 
 
@@ -225,10 +230,11 @@ def _payload_caveats(cells: Cells) -> str:
 
 def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:
     """The table of each method's score for each tuned label, and its caption."""
+    cells = choices.cells
     scores_without_errors = [
         (score, math.nan) for choice in choices.methods.values() for score in choice.scores.values()
     ]
-    number_format = choices.cells.format(choices.cells.columns[0], scores_without_errors)
+    number_format = cells.format(cells.columns[0], scores_without_errors)
 
     rows = []
     for method, choice in choices.methods.items():
@@ -236,7 +242,7 @@ def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Tab
         for label, score in choice.scores.items():
             runs = choices.runs_of(method, label)
             text = describe_failures(runs) or number_format(score)
-            texts[label] = with_marks(text, marks_of(runs))
+            texts[label] = with_marks(text, marks_of(runs, cells.at, cells.limit))
         texts[choice.label] = emphasize(texts[choice.label])
         chosen = f"{choice.label} (end of the grid)" if choice.is_at_end else choice.label
         rows.append([*method, chosen, *texts.values()])
@@ -256,7 +262,8 @@ def _tuning_caption(choices: Choices) -> str:
         f"Tuning of {choices.axis}. {objective}: mean over seeds {seeds}. "
         f"The {best} value is chosen."
     )
-    return " ".join([text, *explain_marks(marks_of(choices.grid.finished))])
+    marks = marks_of(choices.grid.finished, cells.at, cells.limit)
+    return " ".join([text, *explain_marks(marks)])
 
 
 def _describe_reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
@@ -349,7 +356,7 @@ def to_latex(cells: Cells) -> str:
     alignment = "l" * table.text_columns + "r" * (column_count - table.text_columns)
     notes = [
         rf"\multicolumn{{{column_count}}}{{l}}{{\footnotesize {latex_text(note)}}} \\"
-        for note in explain_marks(cells.marks)
+        for note in _mark_notes(cells.marks, cells.results)
     ]
     lines = [
         r"\begin{tabular}{" + alignment + "}",
@@ -485,6 +492,7 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
     """The rows of table.csv, one per cell."""
     for labels, row in cells.table.items():
         for column, cell in row.items():
+            notes = _mark_notes(cell.marks, cells.results)
             yield {
                 **cells.labels_of(labels, column),
                 "value": value_name(cells.value_of(column)),
@@ -496,7 +504,7 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
                 "is_within_noise": cell.is_within_noise,
                 "worst": cell.worst,
                 "failed_runs": cell.failed_runs,
-                "remark": " ".join([cell.shortfall, *explain_marks(cell.marks)]).strip(),
+                "remark": " ".join([cell.shortfall, *notes]).strip(),
             }
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from support.study_samples import figures, made_up, result, results_of, study_of
 
-from comlad.errors import Notice
+from comlad.errors import ConfigError, Notice
 from comlad_cli.output.tables import Table
 from comlad_cli.study.cells import Cells
 from comlad_cli.study.claims import Claim, Comparison
@@ -453,3 +453,40 @@ class TestResultsRows:
         (row,) = results_rows(results_of(a=[RUN]))
 
         assert row.keys().isdisjoint({"tunneled_hosts", "absences"})
+
+
+@pytest.mark.parametrize(
+    ("options", "requirement"),
+    [
+        (TableOptions(value=("accuracy", "loss"), target=0.5), "only one metric"),
+        (TableOptions(value=("loss", "uplink_bytes"), last=0.5), "only metrics"),
+    ],
+    ids=["target", "last"],
+)
+def test_refuses_a_column_that_the_caption_would_misdescribe(
+    options: TableOptions, requirement: str
+) -> None:
+    with pytest.raises(ConfigError, match=requirement):
+        Cells(results_of(a=[RUN]), options)
+
+
+def test_the_exports_explain_a_tunnel() -> None:
+    tunneled = replace(RUN, tunneled_hosts=["b"])
+    cells = Cells(results_of(a=[tunneled]), TableOptions(value="tcp_bytes"))
+    note = "Tunneled: the bytes omit the overhead of the SSH tunnel to b."
+
+    assert note in to_latex(cells)
+    assert [row["remark"] for row in cell_rows(cells)] == [note]
+
+
+def test_tuning_marks_a_score_from_before_the_attack() -> None:
+    axes = {"length": {"short": {}, "long": {}}}
+    tables = {"tune": {"axis": "length"}, "table": {"value": "accuracy", "at": "rounds"}}
+    study = read_study({"seeds": 1, "axis": axes, **tables})
+    # The short run limits the common budget to one round, and the attack starts in round 1.
+    runs = {"short": result(accuracy=[0.1, 0.2]), "long": replace(RUN, attack_start=1)}
+
+    table, text = tuning_table(Choices(made_up(study, lambda length, _: runs[length])), starred)
+
+    assert table.rows[0][-1] == "*0.500 (attack idle)"
+    assert text.endswith("Attack idle: the attack had sent no harmful update.")
