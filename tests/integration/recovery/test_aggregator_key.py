@@ -43,13 +43,26 @@ def key_in(out: Path) -> Any:
     return json.loads((out / "run.json").read_bytes()).get("aggregator_key")
 
 
-def test_remote_runs_have_different_keys_that_only_their_replays_know(tmp_path: Path) -> None:
+def test_remote_runs_have_different_keys(tmp_path: Path) -> None:
+    serve(tmp_path / "first", rounds=1)
+    serve(tmp_path / "second", rounds=1)
+
+    assert key_in(tmp_path / "first/out") != key_in(tmp_path / "second/out")
+
+
+def test_the_key_changes_the_model_and_a_replay_knows_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The keys are fixed, because some pairs give the same model: the histories decide few steps.
+    keys = iter([bytes([1] * 16), bytes([2] * 16)])
+    monkeypatch.setattr("comlad_server.server.new_secret_key", lambda _: next(keys))
+
     first = serve(tmp_path / "first")
     second = serve(tmp_path / "second")
 
-    assert key_in(tmp_path / "first/out") != key_in(tmp_path / "second/out")
     assert not np.array_equal(first, second)
     assert is_replayed(tmp_path / "first/out")
+    assert is_replayed(tmp_path / "second/out")
 
 
 def test_the_key_is_in_no_result_or_setting(tmp_path: Path) -> None:

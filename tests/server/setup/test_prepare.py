@@ -149,7 +149,7 @@ def test_uses_replaced_gradients(kind: str, directory: Path) -> None:
             "estimator plain",
             "def commit(self, residual, decoded, state): return {'error': residual - decoded}",
             [],
-            r"StateSize\(server=0, device=1\)",
+            "0 on the server, 1 on a device",
         ),
         (
             "estimator plain",
