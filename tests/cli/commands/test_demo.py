@@ -139,7 +139,7 @@ def test_identical_runs_report_the_same_influence(tmp_path: Path) -> None:
     """Every run measures its first 20 rounds, so only later rounds could be sampled."""
     variants = read_study(study_file("demo")).variants()
     tables = {str(variant): variant.tables for variant in variants}
-    prepared = prepare(read_experiment(tables[COM_LAD] | {"rounds": 40}))
+    prepared = prepare(read_experiment({**tables[COM_LAD], "rounds": 40}))
 
     influences = []
     for out in (tmp_path / "first", tmp_path / "second"):

@@ -337,7 +337,7 @@ def test_the_tuning_table_has_the_score_of_each_label(
 
 @pytest.mark.parametrize("value", ["accuracy", ["accuracy", "loss"]])
 def test_tuning_shows_only_the_first_value_of_a_table(value: object) -> None:
-    axes = {"rate": {"low": {}, "high": {}}}
+    axes: dict[str, Any] = {"rate": {"low": {}, "high": {}}}
     tables = {"tune": {"axis": "rate"}, "table": {"value": value}}
     study = read_study({"seeds": 1, "axis": axes, **tables})
     grid = made_up(study, lambda rate, _: RUN if rate == "low" else FAILED)
@@ -480,7 +480,7 @@ def test_the_exports_explain_a_tunnel() -> None:
 
 
 def test_tuning_marks_a_score_from_before_the_attack() -> None:
-    axes = {"length": {"short": {}, "long": {}}}
+    axes: dict[str, Any] = {"length": {"short": {}, "long": {}}}
     tables = {"tune": {"axis": "length"}, "table": {"value": "accuracy", "at": "rounds"}}
     study = read_study({"seeds": 1, "axis": axes, **tables})
     # The short run limits the common budget to one round, and the attack starts in round 1.
