@@ -163,11 +163,13 @@ async def stop(processes: Collection[Process], *, at_once: bool = False) -> None
         for task, process in exits.items():
             if not task.done() or task.cancelled():  # a closing loop cancels all tasks
                 kill_group(process.pid)
-        await asyncio.gather(*(process.wait() for process in running), return_exceptions=True)
 
-        for process in processes:
-            if isinstance(process, ForkedProcess):
-                process.close()
+        try:
+            await asyncio.gather(*(process.wait() for process in running), return_exceptions=True)
+        finally:
+            for process in processes:
+                if isinstance(process, ForkedProcess):
+                    process.close()
 
 
 async def kill_orphans(process: Process, marker: str | None = None) -> None:

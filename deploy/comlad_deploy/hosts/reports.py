@@ -7,6 +7,7 @@ pose neither as comlad nor as a different host. Time is an argument.
 import re
 from dataclasses import dataclass, field
 from itertools import chain
+from operator import countOf
 from pathlib import Path
 
 from comlad.errors import Notice, join_names
@@ -97,8 +98,8 @@ class HostReports:
         # With only the code as the key, the first host could put its words into all others' mouths.
         text = printable(text, MAX_TEXT_LENGTH)
         key = (code, kind_of(text))
-        introduced = [kind for kind in self._kinds.values() if kind.origins[0].host == origin.host]
-        if key not in self._kinds and len(introduced) == _MAX_KINDS_PER_HOST:
+        first_hosts = (kind.origins[0].host for kind in self._kinds.values())
+        if key not in self._kinds and countOf(first_hosts, origin.host) == _MAX_KINDS_PER_HOST:
             return
 
         kind = self._kinds.setdefault(key, _Kind(code, text, show_at=now + _GATHERING_S))
