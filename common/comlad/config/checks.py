@@ -154,7 +154,10 @@ def parts_of(error: ConfigError) -> Sequence[ConfigError]:
 
 
 def is_sample_count(value: Any) -> bool:
-    """Return True if the value is a whole number from 1 to 2^53, of any numeric type."""
+    """Return True if the value is a whole number from 1 to 2^53, of any numeric type.
+
+    Above 2^53, a float64 weight cannot represent every integer.
+    """
     is_number = isinstance(value, Real) and not isinstance(value, bool)
     return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
 

@@ -1,4 +1,4 @@
-"""Encode and validate the failures and script versions that devices report."""
+"""Encode and validate the failures that devices report."""
 
 from comlad.errors import MessageError
 from comlad.rounds.stages.failure import Failure, FailureReason

@@ -92,7 +92,7 @@ class LocalUpdate:
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         rows = self._coded_gradients(batch, batch.model)
         gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
-        return gradients, [{}] * len(rows)  # there is no optimizer
+        return gradients, [{}] * len(rows)  # these devices have no optimizer states
 
     def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
         """Begin the work of a later call without waiting; return False if the stage cannot."""
