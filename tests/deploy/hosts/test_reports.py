@@ -77,6 +77,15 @@ def test_a_host_with_many_warnings_cannot_silence_a_different_host(reports: Host
     assert [notice.devices for notice in reports.notices] == [(0,)] * 20 + [(1,)]
 
 
+def test_a_host_at_its_limit_is_still_named_in_a_known_warning(reports: HostReports) -> None:
+    reports.add_warning(Origin("b", (1,)), "wrong-base", "it differs", now=0)
+    for number in range(20):
+        reports.add_warning(Origin("a", (0,)), f"code-{number}", "noise", now=0)
+    reports.add_warning(Origin("a", (0,)), "wrong-base", "it differs", now=0)
+
+    assert reports.notices[0].devices == (0, 1)
+
+
 @pytest.mark.parametrize(
     ("stderr", "ending"),
     [
