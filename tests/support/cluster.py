@@ -23,8 +23,8 @@ Process = subprocess.Popen[str] | Fork
 
 # Timeout of every wait in a test; far longer than any wait takes.
 PATIENCE_S = 60.0
-# Timeout of the start of a whole cluster, which needs a minute on an overloaded machine.
-START_S = 5 * PATIENCE_S
+# Timeout of a whole run or of a cluster's start, which can take a minute on an overloaded machine.
+LONG_PATIENCE_S = 5 * PATIENCE_S
 # A deadline that a test waits out. An honest device meets it even on a heavily loaded machine.
 SAFE_DEADLINE_S = 3.0
 
@@ -111,7 +111,7 @@ def wait_for_count(count: Callable[[], int], target: int, what: str) -> None:
     """Poll a growing count until it reaches the target; fail only if it stops growing."""
     highest = count()
     while highest < target:
-        timeout_s = START_S if highest == 0 else PATIENCE_S
+        timeout_s = LONG_PATIENCE_S if highest == 0 else PATIENCE_S
         wait_until(lambda: count() > highest, f"{what} {highest + 1}", timeout_s)  # noqa: B023 (called at once)
         highest = max(highest + 1, count())
 
@@ -146,7 +146,9 @@ class Server:
         self._log = directory / "server.log"
         self._events = directory / "server.jsonl"
         wait_until(
-            lambda: self.process.poll() is not None or bool(self.events()), "its address", START_S
+            lambda: self.process.poll() is not None or bool(self.events()),
+            "its address",
+            LONG_PATIENCE_S,
         )
         self.address: str = self.events()[0]["address"] if self.events() else ""
 
@@ -158,7 +160,7 @@ class Server:
 
     def end(self) -> tuple[int, str]:
         """Wait until the process has exited, and return its status and stderr."""
-        self.process.communicate(timeout=PATIENCE_S)
+        self.process.communicate(timeout=LONG_PATIENCE_S)
         return self.process.returncode, self.log()
 
     def says(self, text: str) -> bool:

@@ -35,7 +35,7 @@ from comlad_server.records.round_record import RoundRecord
 from comlad_server.server import serve
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
-from support.cluster import PATIENCE_S, summary_in, wait_until
+from support.cluster import LONG_PATIENCE_S, PATIENCE_S, summary_in, wait_until
 from support.expected_errors import raises
 
 __all__ = ["LoopbackServer", "loopback_server", "run_on_loopback"]
@@ -88,7 +88,7 @@ class LoopbackServer:
         Raises:
             RoundError: The run failed.
         """
-        self._run.result(PATIENCE_S)
+        self._run.result(LONG_PATIENCE_S)
         return self.summary()
 
     def stop(self) -> dict[str, Any]:

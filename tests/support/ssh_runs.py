@@ -14,9 +14,9 @@ from typing import Any
 from filelock import FileLock
 
 from support.cluster import (
+    LONG_PATIENCE_S,
     PATIENCE_S,
     SAFE_DEADLINE_S,
-    START_S,
     Process,
     run_summary,
     wait_until,
@@ -130,7 +130,7 @@ class LiveRun:
                 return False
             return bool(latest.get("missing", []) == missing)
 
-        timeout_s = START_S if earlier is None else PATIENCE_S
+        timeout_s = LONG_PATIENCE_S if earlier is None else PATIENCE_S
         wait_until(has_happened, f"a round without devices {missing}", timeout_s)
 
     def wait_for_output(self, text: str) -> None:

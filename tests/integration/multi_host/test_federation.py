@@ -14,7 +14,7 @@ import numpy as np
 import psutil
 import pytest
 import tomli_w
-from support.cluster import START_S, free_address, run_comlad, summary_in, wait_until
+from support.cluster import LONG_PATIENCE_S, free_address, run_comlad, summary_in, wait_until
 from support.scripts import federation_script
 
 import comlad
@@ -154,7 +154,7 @@ class Federation:
                 return (self.results(name) / "rounds.jsonl").read_text().count("\n") >= round
             return False
 
-        wait_until(has_closed, f"round {round} of {name}", START_S)
+        wait_until(has_closed, f"round {round} of {name}", LONG_PATIENCE_S)
 
     def results(self, name: str) -> Path:
         """The output directory of a run; raises FileNotFoundError if it has not started."""
