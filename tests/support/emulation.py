@@ -20,12 +20,13 @@ class Emulator(emulator.Emulator):
         return command_in(self.device_pids[index], command)
 
     def cut(self, index: int) -> None:
-        """Drop all packets on a link, without closing connections."""
-        self._call("set_cut", index, True)
+        """Drop all packets on a link, without closing connections or reporting an error."""
+        # Without ARP, each end sends to its own MAC address, and ignores all other addresses.
+        run_ip(self.device_pids[index], ["link set eth0 address 02:00:00:00:00:02"])
 
     def restore(self, index: int) -> None:
         """Undo `cut`."""
-        self._call("set_cut", index, False)
+        run_ip(self.device_pids[index], ["link set eth0 address 02:00:00:00:00:01"])
 
     def lock_congestion(self, algorithm: str) -> None:
         """Prevent sockets from switching to a different TCP congestion control."""

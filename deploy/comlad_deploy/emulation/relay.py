@@ -96,7 +96,6 @@ class _Path:
     is_up: bool
     timer: ExchangeTimer
     tolerance_s: float
-    is_cut: bool = False
     counters: Counters = field(default_factory=Counters)
 
 
@@ -185,10 +184,6 @@ class Relay:
             for queue in path.queues:
                 queue.start_clock(now)
 
-    def set_cut(self, index: int, is_cut: bool) -> None:
-        for path in self._links[index]:
-            path.is_cut = is_cut
-
     def measure(self) -> Measurements:
         """Return the counters and timings of all links."""
         for path in self._paths.values():  # reading the statistics resets them
@@ -231,9 +226,7 @@ class Relay:
             headers = frame[_IP_OFFSET : _IP_OFFSET + _IP_AND_TCP_HEADER_BYTES]
             path.timer.sent(path.is_up, sent, headers)
 
-        if path.is_cut:
-            counters.dropped_packets += 1
-        elif step < len(path.queues):
+        if step < len(path.queues):
             arrival = path.queues[step].arrival(due, size)
             if arrival is None:
                 counters.dropped_packets += 1

@@ -185,7 +185,7 @@ def test_drops_packets_during_a_cut_and_during_an_outage() -> None:
     with emulate({"groups": {"away": away}}, 2) as network:
         network.cut(0)
         assert not is_reachable(network, 0, 0.1)
-        wait_until(lambda: network.measure().up[0].dropped_packets == 1, "the drop")
+        wait_until(lambda: network.measure().up[0].delivered_packets == 1, "the ignored packet")
         assert is_reachable(network, 1)
 
         network.restore(0)
@@ -195,7 +195,9 @@ def test_drops_packets_during_a_cut_and_during_an_outage() -> None:
         assert is_reachable(network, 0)
         up = network.measure().up
     # Each device has sent two empty UDP packets, whose headers have 20 + 8 bytes.
-    assert [(x.sent_bytes, x.delivered_bytes, x.dropped_packets) for x in up] == [(56, 28, 1)] * 2
+    # The relay drops one during the outage, and does not see the cut.
+    counts = [(each.sent_bytes, each.delivered_bytes, each.dropped_packets) for each in up]
+    assert counts == [(56, 56, 0), (56, 28, 1)]
 
 
 CONGESTION = """
