@@ -20,8 +20,8 @@ def check_local_devices(experiment: Experiment) -> None:
     """Raise ConfigError if the devices run scripts, but no command starts them."""
     if experiment.uses_scripts and experiment.devices.command is None:
         message = (
-            '[problem] kind = "script" needs a script for each device; set devices.command = '
-            '["python", "train.py"], or start comlad-server and the scripts yourself'
+            '[problem] kind = "script" needs a script for each device; '
+            'set devices.command = ["python", "train.py"]'
         )
         raise ConfigError(message, key="devices.command", code="missing")
 
