@@ -56,7 +56,6 @@ class Layout:
         dtype: The dtype of both vectors, "float32" or "float64".
         frozen: The checksum of the frozen tensors in an initial file of version 0.4.0. Only devices
             of that version read it, and they require the key.
-        half_precision: Whether the user's model stores most of its parameters in 16 bits.
         unsent: A summary of the tensors that are never sent, which only training scripts decode.
             It is None if the initial file has none.
         tied: Maps each further name of a tied tensor to its name in `parameters` or `buffers`.
@@ -67,17 +66,11 @@ class Layout:
     integers: Mapping[str, str]
     dtype: str = "float32"
     frozen: int | None = None
-    half_precision: bool = False
     unsent: str | None = None
     tied: Mapping[str, str] = field(default_factory=dict)
 
     def to_json(self) -> str:
-        table = asdict(self)
-        if self.unsent is None:  # a resume requires the same text as at the start of the run
-            del table["unsent"]
-        if not self.tied:
-            del table["tied"]
-        return json.dumps(table)
+        return json.dumps(asdict(self))
 
     def to_metadata(self, frozen: Collection[str]) -> dict[str, str]:
         """The metadata from which `read_layout` restores this layout, as `save_tensors` writes it.
@@ -88,7 +81,6 @@ class Layout:
         metadata = {
             "buffers": list(self.buffers),
             "unsent": self.unsent,
-            "half_precision": list(self.parameters) if self.half_precision else [],
             "tied": self.tied,
             "frozen_names": list(frozen),
         }
@@ -115,7 +107,6 @@ class Layout:
                 integers=integers,
                 dtype=table["dtype"],
                 frozen=table["frozen"],
-                half_precision=bool(table.get("half_precision")),
                 unsent=table.get("unsent"),
                 tied=_parse_ties(table.get("tied", {}), {**parameters, **buffers}),
             )
@@ -188,14 +179,12 @@ def save_tensors(
         tied: The value of `Layout.tied`.
         frozen: The names of the tensors that are frozen parameters.
     """
-    metadata: dict[str, Any] = {"buffers": sorted(buffers), "unsent": unsent}
-    half_precision = sorted(name for name, tensor in tensors.items() if is_half_precision(tensor))
-    if half_precision:  # the file itself has float32 instead of bfloat16
-        metadata["half_precision"] = half_precision
-    if tied:
-        metadata["tied"] = tied
-    if frozen:
-        metadata["frozen_names"] = sorted(frozen)
+    metadata = {
+        "buffers": sorted(buffers),
+        "unsent": unsent,
+        "tied": dict(tied),
+        "frozen_names": sorted(frozen),
+    }
     write_tensors(path, _Converted(tensors), {_METADATA_KEY: json.dumps(metadata)})
 
 
@@ -252,7 +241,6 @@ def _layout_of(files: TensorFiles, path: Path) -> Layout:
     try:
         metadata = _own_metadata(files)
         buffer_names = set(metadata.get("buffers", default_buffers))
-        half_precision = set(metadata["half_precision"])
         ties = metadata.get("tied", {})
         not_sent = {*ties, *metadata.get("frozen_names", ())}
         stored = {name: tensor for name, tensor in files.stored.items() if name not in not_sent}
@@ -268,14 +256,12 @@ def _layout_of(files: TensorFiles, path: Path) -> Layout:
 
     parameter_dtypes = {stored[name].dtype for name in parameters}
     integers = {name: stored[name].dtype.name for name in buffers if stored[name].dtype.kind != "f"}
-    half_precision_size = sum(prod(parameters[name]) for name in parameters.keys() & half_precision)
     return Layout(
         parameters=parameters,
         buffers=buffers,
         integers=integers,
         dtype=np.result_type(np.float32, *parameter_dtypes).name,
         frozen=metadata.get("frozen"),
-        half_precision=2 * half_precision_size > total_size(parameters),
         unsent=metadata.get("unsent"),
         tied=tied,
     )
@@ -288,11 +274,8 @@ def read_frozen(files: TensorFiles) -> dict[str, Array]:
 
 
 def _own_metadata(files: TensorFiles) -> dict[str, Any]:
-    """The metadata that `save_tensors` wrote, with a default for "half_precision"."""
-    half_precision = [
-        name for name, tensor in files.stored.items() if tensor.kind in ("BF16", "F16")
-    ]
-    metadata = {"half_precision": half_precision}
+    """The metadata that `save_tensors` wrote; empty for the files of other programs."""
+    metadata: dict[str, Any] = {}
     for file_metadata in files.metadata:
         metadata |= json.loads(file_metadata.get(_METADATA_KEY, "{}"))
     return metadata

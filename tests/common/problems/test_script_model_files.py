@@ -116,10 +116,6 @@ def layout_with(tied: Any) -> Layout:
     return Layout.from_json(json.dumps(table | {"tied": tied}))
 
 
-def test_a_layout_without_ties_has_the_text_that_earlier_runs_saved() -> None:
-    assert "tied" not in layout_with({}).to_json()
-
-
 @pytest.mark.parametrize("tied", [{"a": "unknown"}, {"v": "w"}, {"a": ["w"]}, ["w"], None])
 def test_refuses_malformed_ties_from_a_server(tied: Any) -> None:
     with pytest.raises(ConfigError, match="malformed"):

@@ -70,7 +70,7 @@ def test_round_trips_a_read_only_bfloat16_array_as_jax_has(tmp_path: Path) -> No
 
     tensors.load(layout.parameters, np.array([0.2501, 7], np.float32))
 
-    assert (layout.dtype, layout.half_precision) == ("float32", True)
+    assert layout.dtype == "float32"
     assert model["w"].dtype == ml_dtypes.bfloat16
     assert tensors.read_into(layout.parameters, np.zeros(2)).tolist() == [0.25, 7]
 
@@ -260,7 +260,6 @@ class TestPyTorch:
         layout, saved = read_tensors(tmp_path / "initial")
 
         assert flatten(layout.parameters, saved, layout.dtype).tolist() == [1.5, -3]
-        assert layout.half_precision
 
     def test_refuses_a_file_that_counts_tied_weights_twice(
         self, model: Any, tmp_path: Path
