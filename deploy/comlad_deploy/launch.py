@@ -152,6 +152,7 @@ def container_placement(
 
 
 def _variables_of(placement: Placement) -> dict[str, str]:
+    """The environment variables that describe a placement, without the unset ones."""
     server = placement.server
     variables = {
         "COMLAD_SERVER": server,

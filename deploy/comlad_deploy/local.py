@@ -19,7 +19,6 @@ from comlad_deploy.fork_server import PROGRAM_MODULES, RUN_MODULE
 from comlad_deploy.gpus import visible_gpus
 from comlad_deploy.launch import DeviceLaunch, Placement, attacker_ids, device_launch
 from comlad_device import SHARES_GROUP
-from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepared import PreparedRun
 
 logger = logging.getLogger(__name__)
@@ -83,7 +82,6 @@ def local_devices(
         attack-command-not-slowed: `network.compute_s` does not slow down an external attacker.
             Fix: If its timing matters, add a delay to the program in `attack.command`.
     """
-    check_local_devices(prepared.experiment)
     experiment = prepared.experiment
     external = attacker_ids(experiment) if isinstance(experiment.attack, ExternalAttack) else []
 

@@ -25,7 +25,6 @@ from comlad_device.script.notes import ScriptNotes
 from comlad_device.script.run_description import RunDescription
 from comlad_server.records.events.script_versions import describe_versions
 from comlad_server.records.script_period import ScriptPeriod
-from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.run_file import RunInfo
 
@@ -105,7 +104,6 @@ def running_scripts(
         yield
         return
 
-    check_local_devices(experiment)
     run = run or RunInfo.new().continued(experiment, from_round=0)
     description = _description_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)

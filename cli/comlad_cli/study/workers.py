@@ -51,7 +51,6 @@ from comlad_server.monitoring.advice.before import before_run, experiment_warnin
 from comlad_server.monitoring.advice.before.simulation import simulation_warnings
 from comlad_server.records.summary import EngineSummary, StorageSummary
 from comlad_server.setup.checks import check_weights
-from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepare import prepare
 from comlad_server.setup.prepared import PreparedRun
 from comlad_server.storage.result_files import versions
@@ -89,7 +88,6 @@ class RunJob:
         with as_launcher(self.engine == "processes"):
             prepared = prepare(self.experiment())
 
-        check_local_devices(prepared.experiment)
         check_weights(prepared)
         network = prepared.experiment.network
         if network is not None:

@@ -31,7 +31,6 @@ from comlad_deploy.hosts.files import HostFiles
 from comlad_deploy.hosts.imports import imported_modules, module_search_path
 from comlad_deploy.launch import Groups, Placement, device_launch, device_processes
 from comlad_deploy.local import check_per_process
-from comlad_server.setup.features.scripts import check_local_devices
 from comlad_server.setup.prepared import PreparedRun
 
 # The name of `HostPlan.training_data` among the experiment's files.
@@ -189,7 +188,6 @@ def _check_experiment(prepared: PreparedRun, options: DeviceOptions) -> None:
     require_real_links(experiment)
     check_per_process(experiment, options.per_process)
     experiment.check_compatibility("processes")
-    check_local_devices(experiment)
 
 
 def _groups_on(devices: Sequence[int], groups: Groups) -> Groups:
