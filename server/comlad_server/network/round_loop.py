@@ -12,6 +12,7 @@ import math
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from comlad.arrays.memory import is_large
 from comlad.errors import RoundError
@@ -170,7 +171,7 @@ class RoundBarrier:
         self._clock = dispatcher.clock
         self._recorder = recorder
         self._observe = observe
-        self._reported_stall: object = None  # the facts whose change is worth a new report
+        self._reported_stall: _StallSubject | None = None
 
     def may_proceed(self) -> bool:
         """Send a `Tick`; return True if a round may now open or close, or the run may finish."""
@@ -252,7 +253,7 @@ class RoundBarrier:
 
         # This round does not need them, but the next one may.
         others = sorted(set(self._coordinator.absent()).difference(stall.devices))
-        subject = (stall.devices, stall.needed, others)
+        subject = _StallSubject(stall.devices, stall.needed, others)
         if subject != self._reported_stall:
             self._reported_stall = subject
             remark = f"; also disconnected: {format_devices(others)}" if others else ""
@@ -293,3 +294,11 @@ class RoundBarrier:
         if waited_s is not None and self._reported_stall is not None:
             return  # the user has set no deadline, and the stall explains the wait
         self._observe(DeadlineMissed(round=missed.round, devices=missed.devices, waited_s=waited_s))
+
+
+class _StallSubject(NamedTuple):
+    """The facts about a stall whose change is worth a new report."""
+
+    devices: list[int]
+    needed: int
+    other_absent_devices: list[int]

@@ -5,13 +5,15 @@ The model is bit-identical to that of a networked run, and the same message byte
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 
 from comlad.rounds.attacker import honest_attack_updates
 from comlad.rounds.evaluation import MetricReport
+from comlad.rounds.plan import RoundPlan
 from comlad.rounds.roles import process_groups
+from comlad.rounds.stages.downlink import SentModel
 from comlad.rounds.stages.scripts import ScriptUpdate
 from comlad.wire.control import encode_report, parse_report
 from comlad_cli.engines.inprocess.arrivals import ArrivalSource, RecordedArrivals
@@ -27,6 +29,15 @@ from comlad_server.training.session import Session
 from comlad_server.training.snapshot import Snapshot
 
 _TIMED_ROUNDS = 100
+
+
+class _Transit(NamedTuple):
+    """The state of the messages in transit; see `Snapshot.with_transit`."""
+
+    clock: dict[str, object]
+    sent: SentModel | None
+    delta_base: RoundPlan | None
+    buffer_ids: list[tuple[Process, int]]
 
 
 class Simulation:
@@ -214,7 +225,13 @@ class Simulation:
         """The state of the server and the devices after the last recorded round."""
         assert self.recorded_round_count is not None
         snapshot = self.session.progress.snapshot(self._recorded_states)
-        return self._with_recorded_transit(snapshot)
+        transit = self._recorded_transit
+        return snapshot.with_transit(
+            clock=transit.clock,
+            sent=transit.sent,
+            delta_base=transit.delta_base,
+            buffer_ids=transit.buffer_ids,
+        )
 
     def _claimed_samples(self, recorded: Participation) -> Mapping[int, int]:
         """The sample counts that the devices claim.
@@ -253,8 +270,7 @@ class Simulation:
             sent = session.state.sent
             delta_base = session.delta_base
         buffer_ids = [(process, known) for process, known in self._buffers.items() if known]
-        self._with_recorded_transit = partial(
-            Snapshot.with_transit,
+        self._recorded_transit = _Transit(
             clock=clock,
             sent=sent,
             delta_base=delta_base,

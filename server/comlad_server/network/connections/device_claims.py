@@ -5,6 +5,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
+from typing import NamedTuple
 
 from comlad.errors import MessageError, Status, inflected, join_names
 from comlad.rounds.arithmetic import Arithmetic, ArithmeticProbe
@@ -41,6 +42,11 @@ _MAX_INLINE_S = 0.001
 _MAX_CHANGES = 5
 
 
+class _ClaimedBuild(NamedTuple):
+    name: str
+    differs: bool  # its floating-point results differ from the server's
+
+
 class ClaimStore:
     """Stores the values that devices report about themselves.
 
@@ -71,7 +77,7 @@ class ClaimStore:
         self._logged_samples: Mapping[int, int] = coordinator.roster.samples
         self._has_logged_weights = False
         self._change_counts: Counter[int] = Counter()  # the logged changes, by device id
-        self._builds: dict[int, tuple[str, bool]] = {}  # each with whether it rounds differently
+        self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
         # Only the versions that were reported to this server. After a restart, the recorded
         # version of a device that has yet to join may be out of date.
@@ -112,7 +118,7 @@ class ClaimStore:
         """Record whether a build's floating-point results match ours, and announce any change."""
         devices = comparison.devices
         differs = isinstance(comparison, ArithmeticDiffered)
-        claimed = (comparison.build, differs)
+        claimed = _ClaimedBuild(comparison.build, differs)
         if all(self._builds.get(device) == claimed for device in devices):
             return
 

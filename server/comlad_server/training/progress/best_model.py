@@ -37,6 +37,15 @@ class Best(NamedTuple):
     expected: frozenset[int] = frozenset()  # the devices that were expected to report
 
 
+class _SavedBest(NamedTuple):
+    """The fields of `Best` that a snapshot saves as a JSON list."""
+
+    rounds: int
+    value: float
+    by_device: list[tuple[int, float]]
+    expected: list[int]
+
+
 class Selection(NamedTuple):
     """The state of model selection. Every change returns a new object.
 
@@ -183,10 +192,16 @@ class Selection(NamedTuple):
         best = self.best
         if best is None:
             return HookState({}, {})
+        saved_best = _SavedBest(
+            rounds=best.rounds,
+            value=best.value,
+            by_device=list(best.by_device.items()),
+            expected=sorted(best.expected),
+        )
         values = {
             "goal": self._criterion,
             "stale": self.evaluations_since_best,
-            "best": [best.rounds, best.value, list(best.by_device.items()), sorted(best.expected)],
+            "best": saved_best,
             "scorers": sorted(self.scorers),
             "ignored": self.ignored,
             "last_absent": sorted(self.last_absent),
@@ -197,14 +212,14 @@ class Selection(NamedTuple):
         """Return the saved selection, unless the run now selects by a different criterion."""
         if saved is None or saved.values.get("goal") != self._criterion:
             return self
-        rounds, value, by_device, expected = saved.values["best"]
+        saved_best = _SavedBest(*saved.values["best"])
         best = Best(
-            rounds=rounds,
-            value=value,
+            rounds=saved_best.rounds,
+            value=saved_best.value,
             model=saved.arrays["model"],
             buffers=saved.arrays["buffers"],
-            by_device=dict(by_device),
-            expected=frozenset(expected),
+            by_device=dict(saved_best.by_device),
+            expected=frozenset(saved_best.expected),
         )
         return self._replace(
             best=best,
