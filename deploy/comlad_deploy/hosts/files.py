@@ -125,7 +125,7 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
 def _attack_files(experiment: Experiment) -> set[Path]:
     attack = experiment.attack
     if isinstance(attack, ExternalAttack):
-        return code_of(attack.command, Path.cwd())
+        return code_of(external_command(attack), Path.cwd())
 
     paths = set(python_files(experiment))  # reading the experiment file loads all of them
     if runs_program(attack):
@@ -134,6 +134,17 @@ def _attack_files(experiment: Experiment) -> set[Path]:
         arguments = (directory / word for word in attack.command[1:] if not os.path.isabs(word))
         paths.update(path.resolve() for path in arguments if os.path.isfile(path))
     return paths
+
+
+def external_command(attack: ExternalAttack) -> tuple[str, ...]:
+    """The attack's command, with a relative path for a program in the working directory.
+
+    Reading an experiment makes the path absolute, but only a relative program is sent.
+    """
+    program, *arguments = _without_local_environment(attack.command)
+    if Path(program).is_relative_to(Path.cwd()) and os.path.isfile(program):
+        program = f"./{os.path.relpath(program)}"
+    return (program, *arguments)
 
 
 def needs_training_data(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> bool:

@@ -244,7 +244,7 @@ def _with_remote_commands(
         command = files.command(experiment.devices.command, host_files.script_directory(experiment))
         experiment = replace(experiment, devices=replace(experiment.devices, command=command))
     if has_attackers and isinstance(experiment.attack, ExternalAttack):
-        command = files.command(experiment.attack.command, Path.cwd())
+        command = files.command(host_files.external_command(experiment.attack), Path.cwd())
         experiment = replace(experiment, attack=ExternalAttack(command))
     return experiment
 

@@ -96,11 +96,11 @@ def test_an_attacker_gets_the_training_data_but_not_its_source(two_hosts: Bed, a
 
 
 def test_runs_a_whole_device_as_the_attack(one_host: Bed) -> None:
-    program = one_host.laptop.home / "attacker.sh"
+    program = one_host.laptop.home / "attacker"  # like a binary, it has no suffix
     program.write_text("#!/bin/sh\nexec python -m comlad_device.byzantine --attack sign-flip\n")
     program.chmod(0o755)
 
-    done = run_on_hosts(one_host, SIX_DEVICES | {"attack": {"command": ["./attacker.sh"]}})
+    done = run_on_hosts(one_host, SIX_DEVICES | {"attack": {"command": ["./attacker"]}})
 
     assert done.returncode == 0, done.stderr
     assert summary_in(one_host.laptop.home / "out")["model_sha256"] == simulated_digest(

@@ -127,6 +127,35 @@ def test_only_the_attackers_host_gets_an_external_attack(project: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("program", "names"),
+    [
+        ("./bin/attacker", {"project/bin/attacker"}),
+        ("../installed", set()),  # outside the working directory
+        ("~/attacker", set()),
+        ("attacker", set()),  # it is looked up on the PATH
+    ],
+)
+def test_an_attackers_binary_is_sent_only_from_the_working_directory(
+    project: Path, program: str, names: set[str]
+) -> None:
+    create("bin/attacker", "../installed", "attacker")
+    prepared = prepared_with(attack={"command": [program]})
+
+    assert not select_files(prepared, attackers=[]).paths
+    assert sent(select_files(prepared, ATTACKERS)) == names
+
+
+def test_the_interpreter_in_the_working_directory_is_not_sent(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create(".venv/bin/python")
+    monkeypatch.setattr(sys, "executable", str(project / ".venv/bin/python"))
+    prepared = prepared_with(attack={"command": ["./.venv/bin/python", "-c", "pass"]})
+
+    assert not select_files(prepared, ATTACKERS).paths
+
+
+@pytest.mark.parametrize(
     ("command", "names"),
     [
         (["python", "-m", "jobs.train"], {"jobs/__init__.py", "jobs/train.py", "net.py"}),
