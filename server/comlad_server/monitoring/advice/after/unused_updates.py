@@ -88,8 +88,8 @@ def attack_warnings(run: PreparedRun, replies: AttackReplies | None) -> list[Not
     Warns:
         attack-did-not-arrive: Many updates of the attack were rejected, late or never sent, so the
             result may overstate the defense.
-            Fix: Make the attack send valid updates in time. An attack that is silent on purpose can
-            declare the capability `withholds_replies`.
+            Fix: Make the attack send valid updates in time. A Python attack that is silent on
+            purpose can declare the capability `withholds_replies`.
     """
     if replies is None:
         return []
@@ -108,7 +108,7 @@ def attack_warnings(run: PreparedRun, replies: AttackReplies | None) -> list[Not
         f"{replies.accepted} of the attack's {replies.expected} updates reached the aggregator, so "
         f"the result may overstate the defense: {missing} were late or never sent, and the server "
         f"rejected {replies.rejected} ({replies.reason or 'no errors'}); make the attack send "
-        "valid updates in time, or declare the capability withholds_replies",
+        "valid updates in time",
     )
     return [warning]
 
