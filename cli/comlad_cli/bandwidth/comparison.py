@@ -32,7 +32,8 @@ from comlad_server.records.metrics import finite
 _LOOPBACK = "loopback"
 
 _TOTAL_NOTE = (
-    "The total covers the rounds in which a device takes part, on the link with the most bytes. "
+    "The attackers' traffic is left out. The total covers the rounds in which a device takes part. "
+    "If several links are compared, the bytes are those of the link that needs the most. "
     "Of the setup, only the first model is timed, and only TCP counters measure the rest."
 )
 _LAYER_NAMES = {
@@ -137,7 +138,10 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
     if results.study.hosts:
         layer += " (with TLS)"
     place = f" on {links[0]}" if len(links) == 1 else ""
-    print(paragraph([f"{layer} per device{place}, seed {results.study.seeds[0]}"]), end="\n\n")
+    print(
+        paragraph([f"{layer} of the median honest device{place}, seed {results.study.seeds[0]}"]),
+        end="\n\n",
+    )
 
     headings = ["method", "up per\nround", "down per\nround", "setup\nonce", "total"]
     if len(links) == 1:  # several columns of times leave no room
@@ -209,10 +213,7 @@ def _row(method: _Method, goal: Goal) -> list[str]:
 
 def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Iterator[str]:
     if goal.target is None:
-        yield (
-            "There is no target, so the total and the time cover the whole run. A target needs a "
-            "metric that all runs report and at least one run improves."
-        )
+        yield "There is no target, so the total and the time cover the whole run."
     else:
         target = f"the {goal.name} reaches and keeps {goal.target:.4g}"
         yield f"Rounds, total and time count until {target}."

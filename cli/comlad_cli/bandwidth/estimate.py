@@ -271,7 +271,7 @@ class _Report:
     def _title(self) -> str:
         layout = self.federation.layout
         dtypes = sorted({cost.federation.layout.dtype for cost in self.costs.values()})
-        model = f"{total_size(layout.parameters):,} {' or '.join(dtypes)} parameters"
+        model = f"{total_size(layout.parameters):,} parameters (stored as {' or '.join(dtypes)})"
         if buffers := total_size(layout.buffers):
             model += f", {buffers:,} buffer values"
         devices = counted(self.federation.devices, "device")

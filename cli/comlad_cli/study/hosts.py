@@ -37,7 +37,7 @@ def prepare_hosts(jobs: Sequence[RunJob]) -> int:
         except Exception:  # the run itself reports this as its failure
             continue
 
-        print(f"preparing the hosts for {job.name}", file=sys.stderr, flush=True)
+        print("preparing the hosts", file=sys.stderr, flush=True)
         uploaded_bytes += run_until_signal(check_hosts(prepared, job.hosts))
         checked.add(needs)
     return uploaded_bytes

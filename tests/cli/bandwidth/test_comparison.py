@@ -140,7 +140,7 @@ def test_says_that_the_setup_is_unknown_without_tcp_counters(
 
     output = compare("--loopback", **dict.fromkeys(names, run))
 
-    assert output.startswith("Message bytes per device")
+    assert output.startswith("Message bytes of the median honest device")
     assert "only TCP counters measure the rest" in prose(output)
     # The first model alone must not pass for the setup, which is mostly the dataset.
     assert row(output, "small").startswith("4 15 B 15 B – 120 B")

@@ -299,7 +299,7 @@ def test_needs_no_optional_package() -> None:
 
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
 
-    assert "Estimate for 1,000,000,000 float32 parameters" in done.stdout
+    assert "Estimate for 1,000,000,000 parameters (stored as float32)" in done.stdout
     assert "the command bandwidth requires matplotlib, rich, scipy" in done.stderr
 
 

@@ -210,8 +210,8 @@ def test_ctrl_c_stops_a_study_whose_workers_are_starting() -> None:
 def test_bandwidth_counts_the_messages_on_loopback() -> None:
     output = python(*COMLAD, "bandwidth", "run.toml", "--loopback")
 
-    assert "bytes per device on loopback" in output
-    assert ("Message bytes per device" in output) == (sys.platform != "linux")
+    assert "bytes of the median honest device on loopback" in output
+    assert ("Message bytes of" in output) == (sys.platform != "linux")
 
 
 def test_a_run_serves_its_dashboard_and_logs_to_a_tracker() -> None:
