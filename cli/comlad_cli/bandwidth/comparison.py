@@ -213,7 +213,10 @@ def _row(method: _Method, goal: Goal) -> list[str]:
 
 def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Iterator[str]:
     if goal.target is None:
-        yield "There is no target, so the total and the time cover the whole run."
+        yield (
+            "There is no target, so the total and the time cover the whole run. A target needs a "
+            "metric that all runs report and at least one run improves. --loopback never has one."
+        )
     else:
         target = f"the {goal.name} reaches and keeps {goal.target:.4g}"
         yield f"Rounds, total and time count until {target}."
