@@ -198,6 +198,19 @@ class TestPyTorch:
         ModelTensors(model, []).load(layout.parameters, np.full(21, 2, np.float32))
         assert model[0].bias.tolist() == [2, 2, 2]
 
+    def test_unwraps_a_shared_ddp_module_under_each_of_its_names(
+        self, model: Any, tmp_path: Path
+    ) -> None:
+        nn = pytest.importorskip("torch").nn
+        # The constructor would need a process group.
+        wrapper = object.__new__(nn.parallel.DistributedDataParallel)
+        nn.Module.__init__(wrapper)
+        wrapper.module = model
+
+        wrapped = layout_of(nn.ModuleDict({"encoder": wrapper, "teacher": wrapper}), tmp_path)
+
+        assert wrapped == layout_of(nn.ModuleDict({"encoder": model, "teacher": model}), tmp_path)
+
     def test_sees_through_a_wrapper_that_renames_and_detaches(
         self, model: Any, tmp_path: Path
     ) -> None:
