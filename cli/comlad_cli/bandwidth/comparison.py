@@ -138,10 +138,8 @@ def print_comparison(results: StudyResults, goal: Goal) -> None:
     if results.study.hosts:
         layer += " (with TLS)"
     place = f" on {links[0]}" if len(links) == 1 else ""
-    print(
-        paragraph([f"{layer} of the median honest device{place}, seed {results.study.seeds[0]}"]),
-        end="\n\n",
-    )
+    title = f"{layer} of the median honest device{place}, seed {results.study.seeds[0]}"
+    print(paragraph([title]), end="\n\n")
 
     headings = ["method", "up per\nround", "down per\nround", "setup\nonce", "total"]
     if len(links) == 1:  # several columns of times leave no room
@@ -215,7 +213,8 @@ def _notes(results: StudyResults, methods: Sequence[_Method], goal: Goal) -> Ite
     if goal.target is None:
         yield (
             "There is no target, so the total and the time cover the whole run. A target needs a "
-            "metric that all runs report and at least one run improves. --loopback never has one."
+            "metric that all runs report and at least one run improves. "
+            "With --loopback, there is never a target."
         )
     else:
         target = f"the {goal.name} reaches and keeps {goal.target:.4g}"

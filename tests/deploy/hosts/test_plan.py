@@ -146,6 +146,17 @@ def test_refuses_a_relative_program_that_the_project_lacks(tmp_path: Path) -> No
         script_plans(tmp_path, "env/bin/python", "train.py")
 
 
+def test_an_attackers_program_that_only_the_host_has_keeps_its_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    program = str(tmp_path / "bin/attacker")
+
+    *_, attacking = plans({"attack": {"command": [program]}}, tmp_path)
+
+    assert attacking.programs == (program,)
+
+
 def test_every_host_gets_the_listed_files_around_the_scripts_directory(tmp_path: Path) -> None:
     for name in ("job/train.py", "job/config.json", "job/unlisted.json", "shared/labels.txt"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
