@@ -24,7 +24,7 @@ jobs:
           - { python: "3.14", stages: check }
           - { python: "3.14", stages: test }
           - { python: "3.15", stages: test }
-          - { python: "3.15", stages: central }
+          - { python: "3.15", stages: central torch }
           - { python: "3.14", stages: compose }
     uses: ./.github/workflows/stages.yml
     with:
