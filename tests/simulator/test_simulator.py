@@ -17,7 +17,7 @@ _QUICK_SEEDS = (1, 34)
 _MAX_SEEDS = 3000
 # The search for a rare bug starts at a seed that has found it, which saves minutes.
 _FIRST_SEEDS = {
-    "absence-lowers-f": 9,
+    "absence-lowers-f": 46,
     "account-never-earns": 410,
     "acquittal-keeps-steps": 101,
     "count-in-ready": 17,
@@ -42,7 +42,7 @@ _FIRST_SEEDS = {
     "suspension-counts-as-silence": 38,
     "uncapped-counts": 17,
     "unconfirmed-ban": 52,
-    "unlimited-alarms": 45,
+    "unlimited-alarms": 181,
     "unnoticed-skips": 854,
     "unreported-left-out": 53,
     "waits-after-all-replies": 479,
@@ -71,7 +71,7 @@ def test_a_suspended_server_does_not_blame_its_devices() -> None:
 @pytest.mark.long
 def test_a_failing_seed_replays_exactly_and_explains_its_failure() -> None:
     bug = "absence-lowers-f"
-    results = (simulate(seed, bug) for seed in range(_MAX_SEEDS))
+    results = (simulate(seed, bug) for seed in range(_FIRST_SEEDS[bug], _MAX_SEEDS))
     # In some seeds, the bug first shows as a stall that is not reported.
     failure = next(result for result in results if "promise 1" in (result.violation or ""))
 
