@@ -17,7 +17,8 @@ from support.host_environments import create_environment
 from support.paths import SCRIPTS
 from support.ssh_hosts import Bed
 
-pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
+# With PyPI's CUDA build of PyTorch, the image has 6.6 GB. A loaded machine builds it in 25 minutes.
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
 SCRIPT = SCRIPTS / "pretrained_script.py"
 DEVICES = 3
