@@ -102,7 +102,7 @@ def test_a_project_survives_a_crash_and_a_stalled_host_and_reports_its_warnings(
     tables["devices"] |= {"count": 2, "tolerate": 0, "quorum": 1}
     (laptop.directory / "config.json").write_text('{"crashes": 1, "idle_round": 1}')
 
-    done = laptop.run("run", tables)
+    done = laptop.run_patiently(tables)
 
     assert done.returncode == 0, done.stderr
     assert [record["missing"] for record in read_rounds(laptop.out)] == [[0]] * 4

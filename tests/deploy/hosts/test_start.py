@@ -54,7 +54,7 @@ def test_a_stalled_host_does_not_hold_up_a_resume(laptop: Laptop) -> None:
     assert laptop.run("run", tables).returncode == 0
     laptop.set_fault("c", "stalled")
 
-    done = laptop.run("run", tables | {"rounds": 3}, "--resume")
+    done = laptop.run_patiently(tables | {"rounds": 3}, "--resume")
 
     assert done.returncode == 0, done.stderr
     assert [record["missing"] for record in read_rounds(laptop.out)] == [[], [], [3]]

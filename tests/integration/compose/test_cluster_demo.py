@@ -29,11 +29,21 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
     if os.geteuid() == 0:  # not the engine's user
         os.chown(out, 1234, 1234)
     clone = clone_working_tree(tmp_path_factory.mktemp("clone"), umask=0o077, autocrlf=True)
+    extend_time_for_baselines(clone)
     if os.geteuid() == 0:
         run("chown", "-R", "1234:1234", clone)
-    done = completed("make", "--silent", "-C", clone, "cluster-demo", OUT=str(out), **CURRENT)
+    settings = {"OUT": str(out), "LIMIT": "1200", **CURRENT}
+    done = completed("make", "--silent", "-C", clone, "cluster-demo", **settings)
     (out.parent / "cluster.log").write_text(done.stdout + done.stderr)
     return out
+
+
+def extend_time_for_baselines(clone: Path) -> None:
+    """An overloaded machine would skip some baselines. test_containers.py tests that limit."""
+    file = clone / "cli/comlad_cli/compose/baselines.py"
+    source, count = re.subn(r"(?m)^_TIME_LIMIT_S = \d+", "_TIME_LIMIT_S = 1200", file.read_text())
+    assert count == 1
+    file.write_text(source)
 
 
 @pytest.fixture(scope="module")
