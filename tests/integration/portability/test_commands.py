@@ -15,7 +15,7 @@ import numpy as np
 import psutil
 import pytest
 import tomli_w
-from support.cluster import PATIENCE_S, free_address, wait_until
+from support.cluster import LONG_PATIENCE_S, PATIENCE_S, free_address, wait_until
 from support.consoles import output_of, press_ctrl_c, python, started
 from support.scripts import training_script
 
@@ -58,7 +58,7 @@ def write(name: str, tables: dict[str, Any]) -> None:
 def wait_while_running(process: subprocess.Popen[str], condition: Callable[[], bool]) -> None:
     """Wait for a condition, and show the output of the process if it exits first."""
     # Under Wine, each of a run's processes needs several seconds to start.
-    deadline = time.monotonic() + 5 * PATIENCE_S
+    deadline = time.monotonic() + LONG_PATIENCE_S
     while not condition() and process.poll() is None:
         assert time.monotonic() < deadline, "the run makes no progress"
         time.sleep(0.05)
@@ -83,7 +83,9 @@ def over_grpc(*devices: tuple[str, ...]) -> str:
         for id, words in enumerate(devices):
             variables = {"COMLAD_SERVER": address, "COMLAD_DEVICE": str(id)}
             processes.append(stack.enter_context(started(*words, **variables)))
-        wait_until(lambda: any(each.poll() is not None for each in processes), "an exit")
+        wait_until(
+            lambda: any(each.poll() is not None for each in processes), "an exit", LONG_PATIENCE_S
+        )
         return "".join(map(output_of, sorted(processes, key=lambda each: not each.returncode)))
 
 
@@ -201,7 +203,7 @@ def test_ctrl_c_stops_a_study_whose_workers_are_starting() -> None:
     with started(*study, **{marker: "1"}) as process:
         wait_while_running(process, has_worker)
         press_ctrl_c(process)
-        process.communicate(timeout=5 * PATIENCE_S)
+        process.communicate(timeout=LONG_PATIENCE_S)
 
     assert process.returncode == 130
     assert not marked_processes(marker)
