@@ -27,6 +27,12 @@ PATIENCE_S = 60.0
 LONG_PATIENCE_S = 5 * PATIENCE_S
 # A deadline that a test waits out. An honest device meets it even on a heavily loaded machine.
 SAFE_DEADLINE_S = 3.0
+_WITH_CONSTANTS = """
+from comlad_deploy.hosts import connection, host, supervision
+from comlad_cli.main import main
+{assignments}
+main()
+"""
 
 DIGITS: dict[str, Any] = {
     "name": "digits",
@@ -59,6 +65,12 @@ def write_experiment_file(directory: Path, tables: dict[str, Any]) -> Path:
 def comlad(*arguments: object) -> list[str]:
     """The comlad command. As in the installed program, -P keeps the directory off sys.path."""
     return [sys.executable, "-P", "-m", "comlad_cli.main", *map(str, arguments)]
+
+
+def comlad_with_constants(assignments: str, *arguments: object) -> list[str]:
+    """Like `comlad`, with different limits for hosts, as in "connection.SILENCE_S = 12"."""
+    program = _WITH_CONSTANTS.format(assignments=assignments)
+    return [sys.executable, "-P", "-c", program, *map(str, arguments)]
 
 
 def run_comlad(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:

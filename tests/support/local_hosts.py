@@ -7,16 +7,10 @@ from pathlib import Path
 from subprocess import PIPE, CompletedProcess
 from typing import Any
 
-from support.cluster import run_comlad, running, write_experiment_file
+from support.cluster import comlad_with_constants, run_comlad, running, write_experiment_file
 from support.paths import SCRIPTS
 
 SCRIPT = SCRIPTS / "local_host.py"
-_PATIENT_COMLAD = """
-from comlad_cli.main import main
-from comlad_deploy.hosts import connection
-connection.SILENCE_S = 600
-main()
-"""
 
 
 @dataclass
@@ -43,8 +37,8 @@ class Laptop:
 
     def run_patiently(self, tables: dict[str, Any], *options: str) -> CompletedProcess[str]:
         """Like `run`, but a stalled login outlasts the run, even on an overloaded machine."""
-        command = [sys.executable, "-P", "-c", _PATIENT_COMLAD]
-        command += [*map(str, self.arguments("run", tables)), *options]
+        arguments = [*self.arguments("run", tables), *options]
+        command = comlad_with_constants("connection.SILENCE_S = 600", *arguments)
         with running(command, stdout=PIPE, stderr=PIPE, env=self.environment) as process:
             output, errors = process.communicate()
         return CompletedProcess(command, process.returncode, output, errors)

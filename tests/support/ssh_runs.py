@@ -2,7 +2,6 @@
 
 import json
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from support.cluster import (
     PATIENCE_S,
     SAFE_DEADLINE_S,
     Process,
+    comlad_with_constants,
     run_summary,
     wait_until,
     write_experiment_file,
@@ -37,13 +37,6 @@ SIX_DEVICES: dict[str, Any] = {
 ENDLESS = SIX_DEVICES | {"rounds": 10**7}
 # Without a deadline, the first round after the loss of a host would wait for a minute.
 IMPATIENT = ENDLESS | {"devices": SIX_DEVICES["devices"] | {"deadline_s": SAFE_DEADLINE_S}}
-
-_WITH_CONSTANTS = """
-from comlad_deploy.hosts import connection, host, supervision
-from comlad_cli.main import main
-{assignments}
-main()
-"""
 
 
 def fill_caches(caches: Path, scratch: Path) -> None:
@@ -158,8 +151,8 @@ def live_run(
     """Start a run. `constants` shortens waits, as in "connection.SILENCE_S = 12"."""
     home = bed.laptop.home
     file = write_experiment_file(home, tables)
-    command = [sys.executable, "-P", "-c", _WITH_CONSTANTS.format(assignments=constants)]
-    command += ["run", str(file), "--hosts", hosts or bed.names, "--out", out, *options]
+    arguments = ["run", file, "--hosts", hosts or bed.names, "--out", out, *options]
+    command = comlad_with_constants(constants, *arguments)
     console = home / f"{out}.txt"
     with console.open("w") as text, bed.laptop.start(command, stdout=text, stderr=STDOUT) as job:
         yield LiveRun(job, home / out, console)
