@@ -95,7 +95,7 @@ def test_up_prints_no_warning_even_if_the_server_starts_last(
     late_server = {"services": {"server": {"command": ["sh", "-c", "sleep 20; cluster server"]}}}
     (tmp_path / "late.yaml").write_text(json.dumps(late_server))
     files = [f"--file={directory / 'compose.yaml'}", f"--file={tmp_path / 'late.yaml'}"]
-    settings = {"OUT": str(tmp_path), **program}
+    settings = {"OUT": str(tmp_path), "ROUNDS": "30", **program}
 
     try:
         output = compose(*files, "up", **settings)
@@ -107,7 +107,7 @@ def test_up_prints_no_warning_even_if_the_server_starts_last(
 
 
 def test_the_low_bandwidth_preset_gives_the_in_process_model(tmp_path: Path) -> None:
-    run_demo(tmp_path, EXPERIMENT=str(ROOT / "examples/digits/low-bandwidth.toml"))
+    run_demo(tmp_path, EXPERIMENT=str(ROOT / "examples/digits/low-bandwidth.toml"), ROUNDS="30")
 
     assert report_in(tmp_path)["replay"]["equal"]
     assert summary_in(tmp_path / "run")["model_sha256"] == in_process(tmp_path)

@@ -23,11 +23,11 @@ def test_python_runs_in_a_virtual_environment_of_windows(windows: Windows) -> No
 
 
 def test_the_demo_gives_the_same_accuracies_as_on_linux(windows: Windows, tmp_path: Path) -> None:
-    done = run_comlad("demo", "--out=linux", cwd=tmp_path)
+    done = run_comlad("demo", "--rounds=20", "--out=linux", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     expected = accuracies(tmp_path / "linux")
 
-    windows.run("comlad", "demo", "--out=windows", cwd=tmp_path)
+    windows.run("comlad", "demo", "--rounds=20", "--out=windows", cwd=tmp_path)
 
     assert len(expected) == 7
     # Different last bits might change the prediction for one of the 359 test samples.
