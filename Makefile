@@ -72,7 +72,8 @@ test: $(VENV)/.dev
 	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
 
 torch-test: $(VENV)/.torch
-	$(BIN)/pytest -m "torch and not (long or examples)" -n 2 --dist worksteal
+	$(BIN)/pytest -m "torch and not (long or examples)" -n 2 --dist worksteal \
+	  $$(tests/support/tools/files_with_marker.sh torch)
 
 check: $(VENV)/.dev
 	$(BIN)/ruff format --check
