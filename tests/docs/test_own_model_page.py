@@ -31,7 +31,6 @@ def test_the_module_reaches_the_stated_accuracy_and_loads(tmp_path: Path) -> Non
     subprocess.run([sys.executable, "-c", loading], cwd=example, check=True)
 
 
-@pytest.mark.timeout(600)
 def test_loss_of_images_falls(tmp_path: Path) -> None:
     directory = shutil.copytree(SCRIPTS / "vision", tmp_path / "vision")
     honest = "comlad run images.toml --set rounds=2 --per-process 6"

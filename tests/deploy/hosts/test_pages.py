@@ -59,7 +59,6 @@ def test_the_commands_of_the_guide_work(four_hosts: Bed) -> None:
 
 
 @pytest.mark.torch
-@pytest.mark.timeout(600)
 def test_the_pytorch_example_trains_on_three_hosts(bed: Bed) -> None:
     example = copy_examples(bed.laptop.home, rounds=3) / "pytorch"
     for host in bed.hosts:

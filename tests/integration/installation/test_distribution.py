@@ -73,7 +73,6 @@ def environment(directory: Path, *packages: object) -> Path:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 def test_the_sdist_builds_a_complete_wheel_that_works_in_a_clean_environment(
     tmp_path: Path,
 ) -> None:

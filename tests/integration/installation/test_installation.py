@@ -39,8 +39,6 @@ ENV container=docker PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels PIP_NO_COMPILE=0
 BOOT = "umount -R /sys/fs/cgroup && mount -t cgroup2 none /sys/fs/cgroup && mount --make-rshared /"
 BOOT += " && exec /lib/systemd/systemd"
 
-pytestmark = pytest.mark.timeout(900)
-
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:

@@ -23,7 +23,7 @@ from comlad.system.files import write_file
 from comlad.system.programs import process_environment
 from comlad_deploy.local import module_command
 
-pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 SCRIPT = ["python", federation_script.__file__]
 ROUNDS = 12

@@ -47,7 +47,6 @@ def test_the_batch_script_uses_existing_options() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.skipif(
     os.environ.get("COMLAD_TEST_SLURM") != "1" or not shutil.which("slurmd"),
     reason="needs COMLAD_TEST_SLURM=1, root, slurm-wlm, munge and socat, and takes minutes",

@@ -58,7 +58,6 @@ def with_vector(case: Case, vector: Any) -> Case:
 
 @pytest.mark.long
 @on_x86
-@pytest.mark.timeout(600)  # audit_trials.sh runs 130 rounds
 @pytest.mark.parametrize(
     ("rounds", "every", "replies"),
     [(3, 3, 200), pytest.param(30, 1, 5_000, marks=pytest.mark.long)],
