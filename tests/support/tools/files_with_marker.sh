@@ -1,6 +1,6 @@
 #!/bin/sh
 # List the test files that can have a marker. Without this list, each worker of pytest would import
-# all test files, which takes about 30 s on a slow core.
+# all test files, which takes about 20 s on a slow core.
 #
 #   pytest -m docker $(tests/support/tools/files_with_marker.sh docker)
 #
