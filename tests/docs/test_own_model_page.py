@@ -33,7 +33,8 @@ def test_the_module_reaches_the_stated_accuracy_and_loads(tmp_path: Path) -> Non
 
 def test_loss_of_images_falls(tmp_path: Path) -> None:
     directory = shutil.copytree(SCRIPTS / "vision", tmp_path / "vision")
-    honest = "comlad run images.toml --set rounds=2 --per-process 6"
+    # Evaluating all 1,797 images would take longer than the training.
+    honest = "comlad run images.toml --set rounds=2 --set evaluation.samples=200 --per-process 6"
 
     run_script(f"{honest}; {honest} {ATTACK} --engine inprocess", directory)
 
