@@ -17,7 +17,7 @@ from support.host_environments import create_environment
 from support.paths import SCRIPTS
 from support.ssh_hosts import Bed
 
-# With PyPI's CUDA build of PyTorch, the image has 6.6 GB, and the test can take 25 minutes.
+# With PyPI's CUDA build of PyTorch, the image has 6.6 GB, and the test can take 30 minutes.
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
 SCRIPT = SCRIPTS / "pretrained_script.py"
